@@ -8,7 +8,7 @@ import json
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
@@ -513,35 +513,3 @@ def glob_to_sql_like(glob: str) -> str:
     The fan-out query, not the pattern, stops ``*`` from matching ``fencepost.*`` events.
     """
     return re.sub(r"\*+", "%", glob.replace("_", r"\_"))
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class NewEvent:
-    """An event that is about to be published."""
-
-    event_type: str
-    payload: bytes = dataclasses.field(repr=False)
-    content_type: str = JSON_CONTENT_TYPE
-    idempotency_key: str | None = None
-    tenant: str | None = None
-    refs: Mapping[str, str] | None = dataclasses.field(default=None, repr=False, hash=False)
-    subscription: UUID | str | None = None
-
-    def __post_init__(self) -> None:
-        for name in ("event_type", "content_type"):
-            object.__setattr__(self, name, require_str_argument(name, getattr(self, name)))
-        if self.idempotency_key is not None:
-            key = require_str_argument("idempotency_key", id_as_text(self.idempotency_key))
-            object.__setattr__(self, "idempotency_key", key)
-        if not isinstance(self.payload, bytes | bytearray | memoryview):
-            raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
-        if self.tenant is not None:
-            object.__setattr__(self, "tenant", check_tenant_id(self.tenant))
-        if self.refs is not None:  # store a copy of refs, in case the caller reuses the mapping
-            object.__setattr__(self, "refs", check_refs(self.refs))
-        if self.subscription is not None:
-            object.__setattr__(self, "subscription", check_subscription_id(self.subscription))
-
-
-make_event: Final[Callable[..., NewEvent]] = NewEvent
-"""``NewEvent`` with looser argument types, for ids that are numbers or UUIDs and become text."""

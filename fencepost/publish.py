@@ -19,16 +19,16 @@ from fencepost.errors import IdempotencyConflictError, InvalidInputError, Schema
 from fencepost.events import (
     JSON_CONTENT_TYPE,
     TEST_EVENT_TYPE,
-    NewEvent,
     encode_payload,
-    make_event,
 )
 from fencepost.producer import (
+    NewEvent,
     Producer,
     Published,
     SealedEvent,
     _producer_of_this_process,
     error_text_with_event_number,
+    make_event,
     raise_if_event_refused,
 )
 from fencepost.relay import rows as outbox_rows

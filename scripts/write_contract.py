@@ -146,7 +146,9 @@ class Module:
 
     def _describe(self, name: str, definition: ast.AST) -> Graph:
         graph = {name: self.find_names(definition)}
-        parameters = {f"{self.name}.{node.arg}" for node in ast.walk(definition) if isinstance(node, ast.arg)}
+        parameters = {
+            f"{self.name}.{node.arg}" for node in ast.walk(definition) if isinstance(node, ast.arg)
+        }
         for node in ast.walk(definition):
             match node:
                 case ast.Call(args=[ast.Constant(str(file))]) if SQL_FILE.fullmatch(file):

@@ -224,7 +224,7 @@ class FanOutStep:
         poll = self._last_poll = replace(poll, last_silent=result.last_silent)
         wait = self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
         if ahead and len(result.claimed) < result.deliveries and self._is_busy():
-            return OVERLOAD_REST_SECONDS * len(rows) / MAX_EVENTS_PER_BATCH
+            wait = OVERLOAD_REST_SECONDS * len(rows) / MAX_EVENTS_PER_BATCH
         return wait
 
     def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:

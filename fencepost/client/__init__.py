@@ -21,7 +21,7 @@ from fencepost.client.connection import (
     UnavailableError,
 )
 from fencepost.client.fencepost import Fencepost
-from fencepost.events import NewEvent
+from fencepost.producer import NewEvent
 
 __all__ = [
     "ApiError",

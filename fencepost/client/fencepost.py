@@ -20,7 +20,7 @@ from fencepost.client.connection import (
     new_idempotency_key,
 )
 from fencepost.client.resources import ResourceId, TimeRangeBound, scope
-from fencepost.events import NewEvent, make_event
+from fencepost.producer import NewEvent, make_event
 from fencepost.shapes import ActionTraits
 
 _NDJSON_CONTENT_TYPE = "application/x-ndjson"

@@ -9,8 +9,9 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
-from fencepost.events import JSON_CONTENT_TYPE, make_event
+from fencepost.events import JSON_CONTENT_TYPE
 from fencepost.operations.context import OperationContext
+from fencepost.producer import make_event
 from fencepost.publish import publish_event_batch
 from fencepost.store.fleet import (
     STALE_COPY_MESSAGE,

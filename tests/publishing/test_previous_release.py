@@ -1,13 +1,17 @@
 """The SQL publish functions, with their fast paths, return and store the same as in 0.5.0."""
 
 import json
+import pickle
+import subprocess
+import sys
 from itertools import combinations
 from uuid import UUID
 
 import psycopg
 import pytest
 
-from support.programs import migrate_as, of_release
+from fencepost.producer import NewEvent
+from support.programs import PREVIOUS, migrate_as, of_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
 
@@ -100,3 +104,13 @@ def test_sql_results_errors_and_stored_rows_match_release_0_5_0(
                 for change in CHANGES:
                     arguments = USUAL | change
                     assert answer(new, call, arguments) == answer(old, call, arguments), change
+
+
+def test_the_previous_release_loads_a_pickled_event(environ):
+    code = "import pickle, sys; print(pickle.load(sys.stdin.buffer).event_type)"
+    printed = subprocess.check_output(
+        [sys.executable, "-P", "-c", code],
+        input=pickle.dumps(NewEvent("a.b", b"{}")),
+        env=of_release(PREVIOUS, environ()),
+    )
+    assert printed == b"a.b\n"
