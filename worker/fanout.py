@@ -56,10 +56,11 @@ MAX_BURST_EVENTS_BEFORE_POLLING = 30
 CONTENDED_NOTIFY_PAUSE_SECONDS = 2.0
 """How long a worker ignores notifications after another worker took the fan-out lock first."""
 
-OVERLOAD_REST_SECONDS = 0.1
-"""The rest after a full batch that a busy worker had no room for. Others can fan out meanwhile.
+REST_SECONDS_PER_REQUEST = 0.00025
+"""About a request's CPU time. A busy worker's fan-out rests for this long for each that has ended.
 
 Running further ahead would take CPU from sending, and each delivery would need a claim too.
+Requests that only wait cause no rest.
 """
 
 MISSING_KEY_POLL_SECONDS = 0.5
@@ -116,7 +117,7 @@ class FanOutStep:
         on_new: called when deliveries wait for a claim.
         on_unchecked: called after events were queued for their schema checks.
         turn: returns how many events a batch takes from the backlog of one tenant.
-        is_busy: returns whether most of the worker's slots are in use.
+        busy_count: returns how many requests have ended since its last call, if the worker is busy.
     """
 
     def __init__(
@@ -133,7 +134,7 @@ class FanOutStep:
         lanes: EvaluationScheduler | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
         turn: Callable[[], int] = lambda: MAX_EVENTS_PER_BATCH,
-        is_busy: Callable[[], bool] = lambda: False,
+        busy_count: Callable[[], int] = lambda: 0,
     ) -> None:
         self._db = db
         self._keyring = keyring
@@ -144,7 +145,7 @@ class FanOutStep:
         self._lanes = lanes or EvaluationScheduler()
         self._on_unchecked = on_unchecked
         self._turn = turn
-        self._is_busy = is_busy
+        self._busy_count = busy_count
         self._batches_alone = 0  # of a burst, since the last event of another tenant
         self._last_poll: OutboxPollResult | None = None
         self._sealer = BatchSealer(keyring)
@@ -223,8 +224,8 @@ class FanOutStep:
         self._backlog = None if empties_outbox else ahead
         poll = self._last_poll = replace(poll, last_silent=result.last_silent)
         wait = self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
-        if ahead and len(result.claimed) < result.deliveries and self._is_busy():
-            wait = OVERLOAD_REST_SECONDS * len(rows) / MAX_EVENTS_PER_BATCH
+        if ahead and len(result.claimed) < result.deliveries:
+            wait = REST_SECONDS_PER_REQUEST * min(len(rows), self._busy_count())
         return wait
 
     def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:

@@ -119,6 +119,7 @@ class HeldLeaseRegistry:
         self._turns = Turns(clock)
         self._last_tenantless_subscription: UUID | None = None
         self._open_requests = 0
+        self._ended_requests = 0
         self._limit_hit_until: dict[SubscriptionOrTenantId, float] = {}
         self._wait_reasons: dict[SubscriptionOrTenantId, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
@@ -185,9 +186,12 @@ class HeldLeaseRegistry:
                 has_short_turns=self._turns.of_tenant() < FULL_TURN // 2,
             )
 
-    def is_mostly_busy(self) -> bool:
-        """Return whether over half of the slots are in use."""
-        return self._open_requests > self.concurrency / 2
+    def take_busy_count(self) -> int:
+        """Return how many requests ended since the last call, or 0 if half the slots are free."""
+        with self._lock:
+            ended = self._ended_requests
+            self._ended_requests = 0
+            return ended if self._open_requests > self.concurrency / 2 else 0
 
     def fan_out_turn(self) -> int:
         """Return how many events of one tenant's backlog a fan-out takes."""
@@ -545,6 +549,7 @@ class HeldLeaseRegistry:
 
     def _decrement_open_requests(self, claimed: ClaimedDelivery) -> None:
         self._open_requests -= 1
+        self._ended_requests += 1
         if claimed.is_test:
             self.has_eased = True  # another test may be waiting for this one
         else:

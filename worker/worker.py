@@ -491,7 +491,7 @@ class Worker:
             lanes=self._lanes,
             on_unchecked=on_unchecked,
             turn=self.in_flight.fan_out_turn,
-            is_busy=self.in_flight.is_mostly_busy,
+            busy_count=self.in_flight.take_busy_count,
         )
         loop = self._make_step_thread("fanout", self._jobs.make_supervised_step("fan-out", fan_out))
         if self._settings.doorbell:

@@ -13,7 +13,7 @@ from fencepost.events import matches_idempotency_fingerprint
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import get_event, read_decrypted_refs
 from fencepost.store.sending import fanout
-from fencepost.worker.fanout import OVERLOAD_REST_SECONDS, FanOutStep, OutboxPollScheduler
+from fencepost.worker.fanout import REST_SECONDS_PER_REQUEST, FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_subscription, refuse
 from support.invariants import check
@@ -191,10 +191,10 @@ def test_a_batch_reads_neither_the_whole_backlog_nor_all_subscriptions(
     assert max(read.values()) < 150, read
 
 
-@pytest.mark.parametrize(("is_busy", "rest"), [(False, 0), (True, OVERLOAD_REST_SECONDS)])
-def test_only_a_busy_worker_rests_between_batches_that_it_cannot_lease(db, worker, is_busy, rest):
+@pytest.mark.parametrize(("ended", "counted"), [(0, 0), (2, 2), (1000, BATCH)])
+def test_a_busy_worker_rests_between_batches_only_for_requests_that_end(db, worker, ended, counted):
     events = send(db, 3 * BATCH, tenant=None)
-    step = worker(is_busy=lambda: is_busy)
-    assert [step(), step()] == [rest, rest]
+    step = worker(busy_count=lambda: ended)
+    assert [step(), step()] == [counted * REST_SECONDS_PER_REQUEST] * 2
     drain(step)
     assert fanned_out(db) == events
