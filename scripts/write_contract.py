@@ -18,12 +18,16 @@ from importlinter import Contract, ContractCheck, fields, output
 from fencepost.store.queries import load_named_statements
 
 ROOT = Path(__file__).resolve().parents[1]
-STORE = "fencepost.store"
+STORAGE = ("fencepost.store", "fencepost.publish", "fencepost.demo")
+OTHER_WRITERS = {"sqlalchemy.insert", "sqlalchemy.update", "sqlalchemy.delete"}
+WRITING_METHOD = re.compile(r"\.(audited_transaction|session\.(?:add|add_all|delete|merge))\(")
 WRITE = re.compile(
     r"\b(INSERT INTO|DELETE FROM|MERGE INTO|TRUNCATE|UPDATE \S+(?: AS)?(?: \w+)?\s+SET)\b"
-    r"|^(CREATE|ALTER|DROP|GRANT|REVOKE|REINDEX)\b"
+    r"|^(UPDATE|CREATE|ALTER|DROP|GRANT|REVOKE|REINDEX)\b"
 )
 FUNCTION = re.compile(r"^CREATE FUNCTION (\w+)\(.*?AS (\$\w*\$)(.*?)\2", re.MULTILINE | re.DOTALL)
+RUNS_SQL = re.compile(r"execute|send_query|grant_or_revoke")
+"""The calls whose texts count. Other SQL in the store's Python is only advice or a pattern."""
 SQL_FILE = re.compile(r"[\w/]+\.sql")
 WRITES = "(writes)"
 """The node that all writing names lead to."""
@@ -62,10 +66,12 @@ def find_writes(name: str, source: str, writers: set[str]) -> set[str]:
     """Return the writing names that a module uses."""
     module = Module(name, source)
     writes = module.find_names(module.tree) & writers
-    for node in ast.walk(module.tree):
-        if is_execute_call(node) and find_inline_sql_references(node) & writers:
-            writes.add("execute")
-    return writes | set(re.findall(r"\.(audited_transaction)\(", source))
+    own = module.build_graph()
+    statements = {name for name in module.find_names(module.tree) if "._SQL." in name}
+    sql = find_inline_sql_references(module.tree).union(*(own[name] for name in statements))
+    if sql & writers:
+        writes.add("SQL")
+    return writes | set(WRITING_METHOD.findall(source))
 
 
 def find_writers() -> set[str]:
@@ -74,9 +80,10 @@ def find_writers() -> set[str]:
     for path in (ROOT / "migrations/schema").glob("*.sql"):
         for name, _, body in FUNCTION.findall(path.read_text(encoding="utf-8")):
             graph.setdefault(name, set()).update(find_sql_references(body))
-    for name, source in read_modules(STORE):
-        graph |= Module(name, source).build_graph()
-    writers = {WRITES}
+    for package in STORAGE:
+        for name, source in read_modules(package):
+            graph |= Module(name, source).build_graph()
+    writers = {WRITES, *OTHER_WRITERS}
     while more := {name for name, uses in graph.items() if uses & writers} - writers:
         writers |= more
     return writers
@@ -89,20 +96,16 @@ def find_sql_references(text: str) -> set[str]:
     return calls | {WRITES} if WRITE.search(text) else calls
 
 
-def is_execute_call(node: ast.AST) -> bool:
-    """Return whether this is a call that runs SQL."""
-    return isinstance(node, ast.Call) and "execute" in ast.unparse(node.func)
-
-
-def find_inline_sql_references(call: ast.AST) -> set[str]:
-    """Return ``find_sql_references`` of the texts in a call's arguments."""
-    texts = [str(node.value) for node in ast.walk(call) if isinstance(node, ast.Constant)]
+def find_inline_sql_references(code: ast.AST) -> set[str]:
+    """Return ``find_sql_references`` of the texts in some code."""
+    texts = [str(node.value) for node in ast.walk(code) if isinstance(node, ast.Constant)]
     return {name for text in texts for name in find_sql_references(text)}
 
 
 def read_modules(package: str) -> Iterator[tuple[str, str]]:
     """Yield the name and source of each module in a package."""
-    for path in (ROOT / package.replace(".", "/")).rglob("*.py"):
+    folder = ROOT / package.replace(".", "/")
+    for path in folder.rglob("*.py") if folder.is_dir() else [folder.with_suffix(".py")]:
         name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
         yield name.removesuffix(".__init__"), path.read_text(encoding="utf-8")
 
@@ -157,7 +160,7 @@ class Module:
                         graph.setdefault(f"{name}.*", set()).add(f"{name}.{statement}")
                 case ast.Call(ast.Name("getattr"), [_, key]) if self.find_names(key) & parameters:
                     graph[name].add(f"{self.name}._SQL.*")  # the caller chooses the statement
-                case ast.Call() if is_execute_call(node):
+                case ast.Call() if RUNS_SQL.search(ast.unparse(node.func)):
                     graph[name] |= find_inline_sql_references(node)
                 case ast.Constant(str(text)):  # it may be a statement's name
                     graph[name].add(f"{self.name}._SQL.{text}")

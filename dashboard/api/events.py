@@ -44,7 +44,6 @@ from fencepost.errors import (
 )
 from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
 from fencepost.producer import NewEvent, Published
-from fencepost.publish import publish_event_batch
 from fencepost.shapes import convert
 from fencepost.store.history import deliveries, events
 from fencepost.store.sending import bodies
@@ -140,15 +139,7 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
     content_type = correct_curl_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *envelope)
     trace = traces.from_headers(request.headers.get)
-
-    def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
-        with (
-            fleet.using_node(homes[event.tenant]),
-            request_transaction(timeout=ops.batches.PUBLISH_STATEMENT_TIMEOUT) as conn,
-        ):
-            return publish_event_batch(conn, [event], trace=trace, producer=producer)[0]
-
-    published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish_on_tenant_node)
+    published = ops.batches.publish_event(ctx, event, trace)
     return _published_event_json(published), 202
 
 

@@ -36,8 +36,7 @@ from fencepost.errors import (
 from fencepost.files import FileTooLargeError, read_all_within_limit
 from fencepost.models import source_name_from_event_host
 from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
-from fencepost.producer import NewEvent, Published
-from fencepost.publish import publish_event_batch
+from fencepost.producer import NewEvent
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
 from fencepost.store.history.deliveries import list_event_deliveries
@@ -221,12 +220,7 @@ def publish_command(
         event = NewEvent(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
-
-        def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
-            with db.using_node(homes[tenant]), db.transaction() as conn:
-                return publish_event_batch(conn, [event], producer=db.producer())[0]
-
-        published = ops.publishing.publish_on_tenant_nodes(db, [tenant], publish_on_tenant_node)
+        published = ops.batches.publish_event(db, event)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:

@@ -1,4 +1,4 @@
-"""Publishing an NDJSON batch as a whole, even if its tenants are on different nodes."""
+"""Publishing an event, or an NDJSON batch as a whole, even across nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventL
 from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.producer import NewEvent, Published
-from fencepost.publish import BatchWriter, validate_event_batch
+from fencepost.publish import BatchWriter, publish_event_batch, validate_event_batch
 from fencepost.store.fleet import Node
 from fencepost.traces import Trace
 
@@ -62,6 +62,17 @@ class PartlyPublishedError(FencepostError):
             f"A database failed during the commit. {which} may be missing, and all others were"
             f" published. Send {again}."
         )
+
+
+def publish_event(ctx: OperationContext, event: NewEvent, trace: Trace | None = None) -> Published:
+    """Publish one event on its tenant's node."""
+
+    def publish(homes: NodeByTenant) -> Published:
+        node = homes[event.tenant]
+        with ctx.using_node(node), ctx.transaction(timeout=PUBLISH_STATEMENT_TIMEOUT) as conn:
+            return publish_event_batch(conn, [event], trace=trace, producer=ctx.producer())[0]
+
+    return publish_on_tenant_nodes(ctx, [event.tenant], publish)
 
 
 def publish_batch(

@@ -21,6 +21,12 @@ def find_writes():
         "from fencepost.store.installation import uninstall; uninstall.drop_installed_objects()",
         "from fencepost.store.fleet.moves import TenantMover; TenantMover(url)",
         "conn.execute('DELETE FROM webhook_users')",
+        "QUERY = f'UPDATE {table} SET name = 1'",
+        "_SQL = load('history/audit.sql'); conn.execute(_SQL.write_audit_entry)",
+        "from fencepost.publish import publish_event_batch; publish_event_batch(conn, [])",
+        "from fencepost.store.installation import grants; grants.restore_grants(conn, [])",
+        "from sqlalchemy import update; db.session.execute(update(User))",
+        "db.session.add(user)",
         "with ctx.audited_transaction('user.add'): pass",
     ],
 )
