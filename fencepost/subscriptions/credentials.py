@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -127,6 +127,15 @@ class ClientCertificate:
     @property
     def _leaf_certificate(self) -> x509.Certificate:
         return x509.load_pem_x509_certificate(self.certificate.encode())
+
+
+def check_token_origin(masked_url: str, rules: EndpointEgressRules) -> None:
+    """Raise InvalidInputError if these rules forbid the host of a stored token URL."""
+    url = urlsplit(masked_url)
+    try:
+        check_url_rejecting_masked(f"{url.scheme}://{url.netloc}", rules)
+    except InvalidInputError as error:
+        raise _invalid_field_error("oauth2", f"token_url: {error}", "token_url") from None
 
 
 def parse_oauth2_client(

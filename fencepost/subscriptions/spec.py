@@ -23,6 +23,7 @@ from fencepost.subscriptions.credentials import (
     CREDENTIAL_MASK,
     ClientCertificate,
     OAuth2Client,
+    check_token_origin,
     parse_client_certificate,
     parse_oauth2_client,
 )
@@ -139,10 +140,11 @@ def parse_subscription_change(
     )
     name = _parse_subscription_name(values["name"]) if "name" in values else current.name
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
+    has_new_tenant = tenant not in (current.tenant, TENANT_WILDCARD)
     endpoint = None
     if values.get("url", current.endpoint_masked) != current.endpoint_masked:
         endpoint = check_url_rejecting_masked(values["url"], rules.for_subscription_tenant(tenant))
-    elif tenant not in (current.tenant, TENANT_WILDCARD):
+    elif has_new_tenant:
         check_url(current.endpoint_origin, rules.for_subscription_tenant(tenant))
     values = {**values, **_parse_signature_and_templates(values, current, conventions)}
     terms = _parse_options(values, replace(current.options, name=name), rules)
@@ -166,6 +168,9 @@ def parse_subscription_change(
         oauth2 = parse_oauth2_client(
             values["oauth2"], rules.for_subscription_tenant(tenant), current.oauth2
         )
+    client = oauth2.as_masked_json if isinstance(oauth2, OAuth2Client) else current.oauth2
+    if has_new_tenant and client and oauth2 is not None:
+        check_token_origin(client["token_url"], rules.for_subscription_tenant(tenant))
     certificate: ClientCertificate | EllipsisType | None = ...
     if "client_certificate" in values and not _is_echoed_certificate_summary(
         values["client_certificate"], current

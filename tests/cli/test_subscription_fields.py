@@ -144,3 +144,15 @@ def test_event_show_lists_subscriptions_that_filtered_the_event_out(fencepost, d
     last = fencepost.run("event", "show", event).stdout.splitlines()[-1]
     assert last.split(None, 1) == ["shop", "payload.n > 1"]
     assert fencepost.json("event", "show", event)["filtered"][0]["condition"] == "payload.n > 1"
+
+
+@pytest.mark.parametrize("more", [[], ["--oauth2-client-id", "other"]])
+def test_setting_a_tenant_checks_the_stored_token_url(fencepost, tmp_path, more):
+    (tmp_path / "secret").write_text("hush")
+    client = ["--oauth2-token-url", "https://127.0.0.2:8999/token?key=1", "--oauth2-client-id", "a"]
+    secret = ["--oauth2-client-secret-file", tmp_path / "secret"]
+    fencepost.run("subscription", "add", "a", URL, *client, *secret)
+    edit = ["subscription", "edit", "a", "--set-tenant", "acme", *more]
+    refused = fencepost.run(*edit, status=2, tenant_allow_networks="127.0.0.1/32")
+    assert "token_url" in refused.stderr
+    fencepost.run(*edit)
