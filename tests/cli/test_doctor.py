@@ -202,3 +202,10 @@ def test_client_certificates_are_named_a_month_before_they_expire(fencepost, own
     past, soon = (line for line in findings(fencepost) if "certificates" in line)
     assert "of past expired at" in past
     assert "of soon expires at" in soon
+
+
+@pytest.mark.usefixtures("healthy")
+def test_a_worker_that_cannot_deliver_is_named_beside_a_healthy_one(fencepost, owner):
+    owner.execute(WORKER, ("w-stuck", __version__, 1))
+    owner.execute("UPDATE webhook_workers SET trouble = 'no KMS' WHERE worker_id = 'w-stuck'")
+    assert any("w-stuck cannot deliver: no KMS" in line for line in findings(fencepost))

@@ -31,6 +31,9 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         last = f"; {silent[0].worker_id} was the last" if silent else ""
         yield problem("workers", f"none is alive: nothing is sent{last}", "fencepost worker")
     for worker in alive:
+        if worker.trouble:
+            message = f"{worker.worker_id} cannot deliver: {worker.trouble}"
+            yield warning("workers", message, "see its log")
         if worker.version != __version__:
             yield warning(
                 "workers",

@@ -54,6 +54,7 @@ class WorkerHeartbeat:
     silent_seconds: float
     clock_skew: float
     """The seconds between the worker's clock and the database's. 0 if it reports none."""
+    trouble: str | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ SELECT c.relname::text
 
 -- name: read_worker_heartbeats
 SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds,
-       coalesce(abs(clock_ahead), 0) AS clock_skew
+       coalesce(abs(clock_ahead), 0) AS clock_skew, trouble
   FROM webhook_workers
  WHERE state <> 'stopped'
  ORDER BY beat_at DESC;
