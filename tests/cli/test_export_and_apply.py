@@ -45,7 +45,7 @@ SAMPLES = {
     options.TextType: lambda option: [option.flag.strip("-"), "007", "no"],
     options.RegexTextType: lambda _: ["body", "v0:timestamp:body"],
     options.MediaTypeOptionType: lambda _: ["application/cloudevents+json"],
-    options.HttpStatusSetType: lambda option: [[option.kind.lowest], [404, 409], [503]],
+    options.HttpStatusSetType: lambda option: [[option.kind.status.lowest], [404, 409], [503]],
     options.EventTypePatternsType: lambda _: [["a.*", "b"], ["fencepost.*"]],
     options.HeaderTemplatesType: lambda _: [[], ["X-Id: {event.id}"]],
     options.CelExpressionType: lambda option: [
