@@ -1,7 +1,7 @@
 """Hypothesis interleaves worker steps, operator actions and faults. Every invariant must hold.
 
 ``make model`` runs many random sequences, and shrinks one that fails.
-By default, a few fixed sequences run.
+By default, a scripted sequence and a few drawn ones run.
 """
 
 from __future__ import annotations
@@ -119,8 +119,8 @@ class Story(RuleBasedStateMachine):
                 self.seen.update(self.simulation.told())
 
 
-@pytest.mark.slow
-def test_invariants_hold_for_any_order_of_steps_faults_and_operator_actions(
+@pytest.fixture
+def stories(
     fresh_database: Callable[[], AbstractContextManager[str]],
     settings: MakeSettings,
     endpoint_keyring: Keyring,
@@ -140,6 +140,39 @@ def test_invariants_hold_for_any_order_of_steps_faults_and_operator_actions(
 
     Story.begin = begin
     Story.seen.clear()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stories")
+def test_invariants_hold_in_a_scripted_sequence_with_every_common_case() -> None:
+    """Hypothesis draws other sequences whenever the code changes, so a few may miss a case."""
+    story = Story()
+    steps = [
+        (story.work, 0, 0, [AttemptResult(200)] * 4),
+        (story.go_on, 0, LEASE + 1),
+        (story.work, 1, 0, []),
+        (story.go_on, 0, LEASE + 1),
+        (story.work, 1, 0, [AttemptResult(404)] * 4),
+        (story.work, 0, 0, []),
+        (story.work, 1, 0, []),
+        *[(story.act, act, which) for act in (acts.replay, acts.discard) for which in (0, 1)],
+        (story.act, acts.hold, 0),
+        (story.fail, 0, "fanout", "lost"),
+        (story.act, acts.remove, 0),
+        (story.stall, 1, "fanout", 1, acts.release),
+    ]
+    try:
+        for step, *arguments in steps:
+            step(*arguments)
+            story.holds()
+    finally:
+        story.teardown()
+    assert ALWAYS - (+Story.seen).keys() == set()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stories")
+def test_invariants_hold_for_any_order_of_steps_faults_and_operator_actions() -> None:
     how: dict[str, Any] = {"max_examples": 8, "derandomize": True, "phases": [Phase.generate]}
     run_state_machine_as_test(
         Story,
@@ -152,7 +185,7 @@ def test_invariants_hold_for_any_order_of_steps_faults_and_operator_actions(
         ),
     )
     print("\n".join(f"{count:>7}  {what}" for what, count in sorted(Story.seen.items())))
-    expected = ALWAYS | IN_MANY if STORIES else ALWAYS
+    expected = ALWAYS | IN_MANY if STORIES else set(State) - {State.DLQ}
     assert expected - (+Story.seen).keys() == set()
 
 
