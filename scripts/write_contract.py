@@ -65,9 +65,10 @@ class NoWrites(Contract):
 def find_writes(name: str, source: str, writers: set[str]) -> set[str]:
     """Return the writing names that a module uses."""
     module = Module(name, source)
-    writes = module.find_names(module.tree) & writers
+    names = module.find_names(module.tree)
+    writes = names & writers
     own = module.build_graph()
-    statements = {name for name in module.find_names(module.tree) if "._SQL." in name}
+    statements = {name for name in names & own.keys() if "._SQL." in name}
     sql = find_inline_sql_references(module.tree).union(*(own[name] for name in statements))
     if sql & writers:
         writes.add("SQL")

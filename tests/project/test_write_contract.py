@@ -26,6 +26,7 @@ def find_writes():
         "from fencepost.publish import publish_event_batch; publish_event_batch(conn, [])",
         "from fencepost.store.installation import grants; grants.restore_grants(conn, [])",
         "from sqlalchemy import update; db.session.execute(update(User))",
+        "_SQL = load('history/audit.sql'); _SQL.write_audit_entry.format()",
         "db.session.add(user)",
         "with ctx.audited_transaction('user.add'): pass",
     ],
