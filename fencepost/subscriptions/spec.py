@@ -140,12 +140,13 @@ def parse_subscription_change(
     )
     name = _parse_subscription_name(values["name"]) if "name" in values else current.name
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
+    tenant_rules = rules.for_subscription_tenant(tenant)
     has_new_tenant = tenant not in (current.tenant, TENANT_WILDCARD)
     endpoint = None
     if values.get("url", current.endpoint_masked) != current.endpoint_masked:
-        endpoint = check_url_rejecting_masked(values["url"], rules.for_subscription_tenant(tenant))
+        endpoint = check_url_rejecting_masked(values["url"], tenant_rules)
     elif has_new_tenant:
-        check_url(current.endpoint_origin, rules.for_subscription_tenant(tenant))
+        check_url(current.endpoint_origin, tenant_rules)
     values = {**values, **_parse_signature_and_templates(values, current, conventions)}
     terms = _parse_options(values, replace(current.options, name=name), rules)
     headers = None
@@ -165,12 +166,10 @@ def parse_subscription_change(
         )
     oauth2: OAuth2Client | EllipsisType | None = ...
     if values.get("oauth2", current.oauth2) != current.oauth2:
-        oauth2 = parse_oauth2_client(
-            values["oauth2"], rules.for_subscription_tenant(tenant), current.oauth2
-        )
+        oauth2 = parse_oauth2_client(values["oauth2"], tenant_rules, current.oauth2)
     client = oauth2.as_masked_json if isinstance(oauth2, OAuth2Client) else current.oauth2
     if has_new_tenant and client and oauth2 is not None:
-        check_token_origin(client["token_url"], rules.for_subscription_tenant(tenant))
+        check_token_origin(client["token_url"], tenant_rules)
     certificate: ClientCertificate | EllipsisType | None = ...
     if "client_certificate" in values and not _is_echoed_certificate_summary(
         values["client_certificate"], current
