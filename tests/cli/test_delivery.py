@@ -131,9 +131,9 @@ def test_replay_and_discard_change_the_state_and_are_audited(
     (found,) = records.deliveries(records.subscription().id)
     assert "nothing to replay yet" in fencepost.run("delivery", "replay", found, status=1).stderr
     records.send(found, 404)
-    again = fencepost.json("delivery", "replay", found, "--reason", "mended")
+    again = fencepost.json("delivery", "replay", found, "--reason", "repaired")
     assert again["state"] == "RETRIED"
-    assert "mended" in fencepost.run("delivery", "show", found).stdout
+    assert "repaired" in fencepost.run("delivery", "show", found).stdout
     given_up = fencepost.run("delivery", "discard", found, "--reason", "too late")
     assert "is discarded" in given_up.stdout
     shown = fencepost.json("delivery", "show", found)

@@ -72,12 +72,12 @@ def test_replay_requeues_only_matching_dead_letters(fencepost: Commands, records
     shop, other = records.subscription("shop"), records.subscription("other")
     records.dead(shop.id, 5)
     records.dead(other.id, 2)
-    done = fencepost.run("dlq", "replay", "--subscription", "shop", "--yes", "--reason", "mended")
+    done = fencepost.run("dlq", "replay", "--subscription", "shop", "--yes", "--reason", "repaired")
     assert "DONE, 5 sent again, 0 skipped, 0 to go" in done.stdout
     assert "5 dead letters match" in done.stderr
     assert "Sending again: 5 of 5" in done.stderr
     assert counts(records) == {"RETRIED": 5, "DLQ": 2}
-    assert records.value("SELECT reason FROM webhook_replays") == "mended"
+    assert records.value("SELECT reason FROM webhook_replays") == "repaired"
 
 
 def test_dry_run_says_why_dead_letters_are_not_eligible(
@@ -157,9 +157,9 @@ def test_replay_command_reports_a_concurrent_pause_resume_and_cancel(
 
 def test_a_replay_is_listed_paused_resumed_and_cancelled(fencepost, records):
     records.dead(records.subscription().id, 2)
-    id_ = fencepost.json("dlq", "replay", "--yes", "--reason", "mended")["id"]
+    id_ = fencepost.json("dlq", "replay", "--yes", "--reason", "repaired")["id"]
     row = fencepost.run("replay", "list").stdout.splitlines()[1].split()
-    assert [*row[:4], row[-1]] == [id_, "RUNNING", "2", "0", "mended"]
+    assert [*row[:4], row[-1]] == [id_, "RUNNING", "2", "0", "repaired"]
     for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
         assert f"{state}, 2 not sent" in fencepost.run("replay", verb, id_).stdout
         assert fencepost.json("replay", "list")["data"][0]["state"] == state

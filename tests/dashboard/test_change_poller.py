@@ -91,7 +91,9 @@ def test_replay_is_reported_as_changed_when_its_outcomes_are_counted(
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
     with records.conn.transaction():
-        replay = replays.draft_replay(records.conn, DeliveryFilter(), reason="mended", actor="test")
+        replay = replays.draft_replay(
+            records.conn, DeliveryFilter(), reason="repaired", actor="test"
+        )
         replays.start_replay(records.conn, replay.id, actor="test")
     records.requeue()
     records.send(dead, 200)

@@ -124,7 +124,7 @@ def test_empty_trail_has_no_lines() -> None:
             "Released unsent by worker a: the worker is stopping",
         ),
         (row(0, "RELEASED", "a", 4, reason="other"), "Released unsent by worker a: other"),
-        (row(0, "REPLAYED", operator="al", reason="mended"), "Replayed by al: mended"),
+        (row(0, "REPLAYED", operator="al", reason="repaired"), "Replayed by al: repaired"),
         (row(0, "REPLAYED", operator="al", replay_id="7"), "Replayed by al in replay 7"),
         (row(0, "DISCARDED", operator="al", reason="too old"), "Discarded by al: too old"),
         (row(0, "RETRIED", delay_ms=0), "Rescheduled, due immediately"),

@@ -99,7 +99,7 @@ def test_current_and_previous_release_both_read_token_failures(
     for page in ("/dlq", "/subscriptions", f"/subscriptions/{failed}"):
         assert "token_unavailable" in new(page).text, page
 
-    wanted = {"filter": {"err": ["token_unavailable", "dns"], "state": "dlq"}, "reason": "mended"}
+    wanted = {"filter": {"err": ["token_unavailable", "dns"], "state": "dlq"}, "reason": "repaired"}
     replay = new("/api/v1/replays", "POST", json=wanted).json()["id"]
     ids = [id_ for (id_,) in records.conn.execute("SELECT id FROM webhook_deliveries")]
     shared = ["/deliveries", *(f"/deliveries/{id_}" for id_ in ids), f"/subscriptions/{failed}"]

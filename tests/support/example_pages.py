@@ -263,15 +263,15 @@ def portal_page_paths(records: Records) -> PagePaths:
 
 def play_incidents(records: Records, tenant: str, worker: str = "worker-a") -> tuple[UUID, UUID]:
     """Return an open incident, and one that was paused, resumed and settled."""
-    down, mended = (records.subscription(name, tenant=tenant).id for name in ("down", "mended"))
-    going_on, settled = make_failing(records, down), make_failing(records, mended)
+    down, repaired = (records.subscription(name, tenant=tenant).id for name in ("down", "repaired"))
+    going_on, settled = make_failing(records, down), make_failing(records, repaired)
     waiting = "SELECT id FROM webhook_deliveries WHERE subscription_id = %s"
     records.answer(records.value(waiting, down), 1, b"<h1>Down for maintenance</h1>" * 5)
     for act in (subscriptions.pause_subscription, subscriptions.resume_subscription):
         with records.conn.transaction():
-            act(records.conn, mended, actor=f"user {INSIDE}")
+            act(records.conn, repaired, actor=f"user {INSIDE}")
         track(records.conn)
-    records.send(records.value(waiting, mended), 200, worker)
+    records.send(records.value(waiting, repaired), 200, worker)
     records.conn.execute(
         "UPDATE webhook_incidents SET last_failure_at = last_failure_at - interval '1 minute'"
         " WHERE id = %s",
@@ -338,4 +338,4 @@ def _discard(records: Records, sub: UUID, state: str) -> UUID:
 
 def _start(records: Records, draft: Replay) -> Replay:
     with records.conn.transaction():
-        return replays.start_replay(records.conn, draft.id, actor="test", reason="they mended it")
+        return replays.start_replay(records.conn, draft.id, actor="test", reason="they repaired it")

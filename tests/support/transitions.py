@@ -172,7 +172,7 @@ def draft(
     db.commit()
     with acting_as(db, "dashboard"):
         found = replays.draft_replay(
-            db, DeliveryFilter.from_params(params), reason="mended", rate=rate,
+            db, DeliveryFilter.from_params(params), reason="repaired", rate=rate,
             newest_first=newest_first, actor=DANA,
         )  # fmt: skip
     db.commit()

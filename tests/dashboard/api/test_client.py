@@ -143,7 +143,7 @@ def use_deliveries(fencepost: Fencepost, records: Records, dead: UUID) -> None:
     assert deliveries.get(dead)["state"] == "DLQ"
     assert deliveries.timeline(dead)["explanation"]["causes"]
     assert deliveries.attempt(dead, 1)["rows"]
-    assert deliveries.replay(dead, reason="mended")["state"] == "RETRIED"
+    assert deliveries.replay(dead, reason="repaired")["state"] == "RETRIED"
     event = deliveries.discard(dead)["event_id"]
     assert fencepost.erase_event(event, reason="they asked")["erased_at"]
     found = deliveries.list(
@@ -156,7 +156,7 @@ def use_bulk_actions(fencepost: Fencepost, sub: UUID, count: int) -> None:
     replays, discards = fencepost.replays, fencepost.discards
     draft = replays.draft(sub=str(sub), discarded="0", rate_per_second=5)
     assert (draft["state"], draft["eligible"]) == ("DRAFT", count)
-    assert replays.start(draft["id"], reason="mended", confirm=count)["state"] == "RUNNING"
+    assert replays.start(draft["id"], reason="repaired", confirm=count)["state"] == "RUNNING"
     assert replays.pause(draft["id"])["state"] == "PAUSED"
     assert replays.resume(draft["id"])["state"] == "RUNNING"
     with pytest.raises(TimeoutError, match="RUNNING"):

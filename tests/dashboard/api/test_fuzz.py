@@ -101,7 +101,7 @@ PLAUSIBLE: dict[str, list[Any]] = {
     "success_text": ["ok"],
     "oauth2": [{}, {"token_url": "http://127.0.0.1:9009/", "client_id": "a", "client_secret": "b"}],
     "client_certificate": [{"certificate": "-----BEGIN CERTIFICATE-----"}, {"key": 1}],
-    "reason": ["mended", None, "日本"],
+    "reason": ["repaired", None, "日本"],
     "rate_per_second": [None, 1, 0.5, 1e6],
     "confirm": [0, 1],
     "overlap_seconds": [0, 60, 2_592_000],

@@ -39,7 +39,7 @@ def dead(owner: Connection[Any], sub: UUID) -> list[UUID]:
 
 
 def draft(api: Api, sub: UUID, **more: Any) -> Any:
-    body = {"filter": {"sub": str(sub), "state": ["dlq"]}, "reason": "mended", **more}
+    body = {"filter": {"sub": str(sub), "state": ["dlq"]}, "reason": "repaired", **more}
     return api.post("/replays", role="operator", json=body, status=201)
 
 
@@ -143,9 +143,9 @@ def test_a_start_needs_a_reason_and_the_right_count(api: Api, sub: UUID, dead: l
     assert dead
     path = f"/replays/{draft(api, sub, reason=None)['id']}/start"
     assert api.post(path, role="operator", status=422)["field"] == "reason"
-    wrong = {"reason": "mended", "confirm": 4}
+    wrong = {"reason": "repaired", "confirm": 4}
     assert api.post(path, role="operator", json=wrong, status=422)["field"] == "confirm"
-    assert api.post(path, role="operator", json=wrong | {"confirm": 5})["reason"] == "mended"
+    assert api.post(path, role="operator", json=wrong | {"confirm": 5})["reason"] == "repaired"
 
 
 def test_an_expired_draft_is_not_started(

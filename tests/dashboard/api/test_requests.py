@@ -169,7 +169,7 @@ JSON = {"Content-Type": "application/json"}
     [
         b"",
         b"{}",
-        b' {"reason": "it is mended", "count": 3, "rate": null, "filter": {"state": ["dlq"]}} ',
+        b' {"reason": "it is repaired", "count": 3, "rate": null, "filter": {"state": ["dlq"]}} ',
         '{"reason": "日本 é"}'.encode(),
         b'{"rate": 1.5}',
         b'{"rate": 2}',

@@ -80,13 +80,13 @@ def test_lease_released_or_expired_before_sending_is_not_drawn_as_an_attempt() -
 
 
 def test_replay_and_discard_appear_as_stages_at_their_time() -> None:
-    trail = dead().add(50_000, "REPLAYED", "user al", operator="user al", reason="mended")
+    trail = dead().add(50_000, "REPLAYED", "user al", operator="user al", reason="repaired")
     trail.add(50_000, "RETRIED", "user al", delay_ms=0)
     act = next(
         records for records in split_into_stages(trail.build(50_100)) if records.act_ms is not None
     )
     assert (act.title, act.act_ms) == ("Replayed", 50_000)
-    assert act.note == "Replayed by user al: mended"
+    assert act.note == "Replayed by user al: repaired"
     waiting = taken_in().add(500, "DISCARDED", "al", operator="al").add(500, "DLQ", "al")
     assert [one[0] for one in told(waiting.build(600))][1:3] == ["Before attempt 1", "Discarded"]
 

@@ -25,11 +25,11 @@ def test_a_dead_letter_is_replayed(operator: FlaskClient, post: Post, records: R
     (dead,) = records.dead(records.subscription().id, 1)
     asked = operator.get(f"/deliveries/{dead}/confirm/replay").text
     assert "Replay this delivery?" in asked
-    answer = post(operator, f"/deliveries/{dead}/replay", reason="mended")
+    answer = post(operator, f"/deliveries/{dead}/replay", reason="repaired")
     assert (answer.status_code, answer.location) == (303, f"/deliveries/{dead}")
     assert trail(records.conn, dead)[-2:] == ["REPLAYED", "RETRIED"]
     page = operator.get(f"/deliveries/{dead}").text
-    assert "user operator person: mended" in page
+    assert "user operator person: repaired" in page
 
 
 def test_replay_makes_a_waiting_retry_due_now(

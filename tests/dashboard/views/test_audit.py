@@ -15,10 +15,10 @@ def test_audit_page_lists_actor_reason_and_target(
     operator: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
-    assert post(operator, f"/deliveries/{dead}/replay", reason="mended, INC-7").status_code == 303
+    assert post(operator, f"/deliveries/{dead}/replay", reason="repaired, INC-7").status_code == 303
     page = operator.get("/audit?action=delivery").text
     assert "user operator person" in page
-    assert "mended, INC-7" in page
+    assert "repaired, INC-7" in page
     assert f'href="/deliveries/{dead}"' in page
     assert "subscription.add" not in page
 
@@ -29,9 +29,9 @@ def test_audit_page_shows_bulk_filters_reasons_and_target_names(
     sub = records.subscription("bills")
     records.dead(sub.id, 1)
     draft = post(operator, "/replays", all="1", state="dlq", err="http_4xx").location
-    assert post(operator, f"{draft}/start", reason="mended, INC-8").status_code == 303
+    assert post(operator, f"{draft}/start", reason="repaired, INC-8").status_code == 303
     started = operator.get("/audit?action=replay.start").text
-    assert '"reason">mended, INC-8</td>' in started
+    assert '"reason">repaired, INC-8</td>' in started
     assert "filter: state dlq, err http_4xx" in started
     given_up = post(operator, "/discards", all="1", state="dlq").location
     assert f'href="{given_up}"' in operator.get("/audit?action=discard").text

@@ -24,7 +24,7 @@ def test_replay_progress_counts_each_outcome_and_links_the_first_failures(
 ) -> None:
     dead = records.dead(records.subscription().id, 4)
     url = draft(operator)
-    post(operator, f"{url}/start", reason="mended", confirm="4")
+    post(operator, f"{url}/start", reason="repaired", confirm="4")
     records.requeue()
     records.send(dead[0], 200)
     records.send(dead[1], 404)
@@ -47,7 +47,7 @@ def test_automatically_paused_replay_shows_its_reason_on_every_page(
 ) -> None:
     dead = records.dead(records.subscription().id, 55)
     url = draft(operator)
-    started = {"reason": "mended", "confirm": "55", "rate": "52"}
+    started = {"reason": "repaired", "confirm": "55", "rate": "52"}
     post(operator, f"{url}/start", **started)
     records.requeue()
     for one in dead:
@@ -67,7 +67,7 @@ def test_running_replays_bar_refreshes_and_hides_when_done(
 ) -> None:
     records.dead(records.subscription().id, 1)
     url = draft(operator)
-    post(operator, f"{url}/start", reason="mended", confirm="1")
+    post(operator, f"{url}/start", reason="repaired", confirm="1")
     topic = f'data-topic="replay:{url.removeprefix("/replays/")}"'
     assert topic in operator.get("/subscriptions").text
     region = operator.get("/_f/replays/running")
@@ -84,7 +84,7 @@ def test_a_replay_is_paused_resumed_and_cancelled(
 ) -> None:
     records.dead(records.subscription().id, 3)
     url = draft(operator)
-    post(operator, f"{url}/start", reason="mended", confirm="3", rate="0.5")
+    post(operator, f"{url}/start", reason="repaired", confirm="3", rate="0.5")
     for action, shown in (("pause", "Paused"), ("resume", "Running"), ("cancel", "Cancelled")):
         assert post(operator, f"{url}/{action}").location == url
         found = re.search(

@@ -69,7 +69,7 @@ def test_concurrent_start_requests_start_a_draft_once(
 ) -> None:
     records.dead(records.subscription().id, 2)
     url = draft(operator)
-    fields = {"csrf_token": token(operator), "reason": "mended", "confirm": "2"}
+    fields = {"csrf_token": token(operator), "reason": "repaired", "confirm": "2"}
     cookies = {
         name: operator.get_cookie(name).value  # type: ignore[union-attr]
         for name in ("fencepost_session", "fencepost_form")
@@ -193,7 +193,7 @@ def test_replay_shows_counts_per_subscription_order_and_estimated_duration(
         ("0.5", "about 1 min"), ("fast", ""), ("-1", ""),
     ):  # fmt: skip
         assert f">{told}</span>" in operator.get(f"/_f{url}/estimate?rate={rate}").text
-    started = {"reason": "mended", "confirm": "42", "rate": "0.5", "order": "newest_first"}
+    started = {"reason": "repaired", "confirm": "42", "rate": "0.5", "order": "newest_first"}
     assert post(operator, f"{url}/start", **started).status_code == 303
     assert post(operator, f"{url}/start", **started).status_code == 303
     other = post(operator, f"{url}/start", **started | {"order": "oldest_first"})
@@ -225,7 +225,7 @@ def test_invalid_replay_rate_gets_422_naming_the_field(
     records.dead(records.subscription().id, 1)
     url = draft(operator)
     for rate in ("fast", "0", "-1", "nan", "1e400"):
-        answer = post(operator, f"{url}/start", reason="mended", confirm="1", rate=rate)
+        answer = post(operator, f"{url}/start", reason="repaired", confirm="1", rate=rate)
         assert answer.status_code == 422, rate
         assert 'id="fault-rate_per_second"' in answer.text
 

@@ -59,7 +59,7 @@ def test_replay_requeues_only_the_matching_deliveries(
     for one in dead:
         assert trail(db, one)[-2:] == ["REPLAYED", "RETRIED"]
         detail = read_trail(db, one)[-2].detail
-        assert detail == {"operator": EVE, "reason": "mended", "replay_id": str(found.id)}
+        assert detail == {"operator": EVE, "reason": "repaired", "replay_id": str(found.id)}
     row = get_delivery(db, dead[0])
     assert (row.replay_id, row.max_attempts, row.budget_start) == (found.id, 8, 1)
     scope = DeliveryFilter(replay=found.id)

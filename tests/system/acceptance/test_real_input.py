@@ -35,7 +35,7 @@ PATIENCE = 300.0
 FRESH = 15
 """Seconds between an attempt's signature and its arrival, at most: no attempt lasts longer."""
 
-REASON = "the endpoint is mended"
+REASON = "the endpoint is repaired"
 BYSTANDERS = 3
 ATTEMPTS = {"well": 1, "faltering": 3, "broken": 1}
 """Attempts per event at each endpoint, before the broken one is fixed."""

@@ -78,7 +78,7 @@ def test_counts_match_the_database_and_only_drafted_deliveries_are_replayed(
     late = records.dead(sub.id, 5)
     for gone in dead[3:5]:
         records.discard(gone)
-    dialog.get_by_label("Reason").fill("they mended it")
+    dialog.get_by_label("Reason").fill("they repaired it")
     dialog.get_by_test_id("replay-start").click()
     page.wait_for_url(f"**/replays/{replay}")
     records.requeue()
@@ -103,7 +103,7 @@ def test_direct_post_cannot_skip_confirmation_reason_csrf_or_role_checks(
     records.dead(sub.id, 101)
     dialog, replay = ask(page, sub.id)
     token = str(dialog.locator("input[name=csrf_token]").first.get_attribute("value"))
-    whole = {"csrf_token": token, "reason": "mended", "confirm": "101"}
+    whole = {"csrf_token": token, "reason": "repaired", "confirm": "101"}
 
     def status(path: str, form: dict[str, str], by: Page = page) -> int:
         return by.request.post(path, form={**form}, max_redirects=0).status
@@ -128,7 +128,7 @@ def test_two_concurrent_starts_run_the_replay_once(site: Site, page: Page) -> No
     sub = records.subscription("started twice")
     records.dead(sub.id, 30)
     dialog, replay = ask(page, sub.id)
-    dialog.get_by_label("Reason").fill("mended")
+    dialog.get_by_label("Reason").fill("repaired")
     answers = dialog.locator("form[action$='/start']").evaluate(SEND_TWICE)
     assert answers == [[200, f"{site.url}/replays/{replay}"]] * 2
     records.requeue()
@@ -148,7 +148,7 @@ def test_expired_draft_can_be_recounted_in_the_dialog(site: Site, page: Page) ->
     )
     records.dead(sub.id, 3)
     page.allow("409")  # type: ignore[attr-defined]
-    dialog.get_by_label("Reason").fill("mended")
+    dialog.get_by_label("Reason").fill("repaired")
     dialog.get_by_test_id("replay-start").click()
     expect(dialog.get_by_role("heading")).to_have_text("This draft has expired")
     expect(dialog.get_by_test_id("replay-recount")).to_be_focused()
@@ -169,7 +169,7 @@ def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
     live_site.wait(sub, "DLQ", 240)
     page = new_page(at=live_site.site)
     dialog, replay = ask(page, sub)
-    dialog.get_by_label("Reason").fill("they mended it")
+    dialog.get_by_label("Reason").fill("they repaired it")
     dialog.get_by_label("Per second").fill("20")
     expect(dialog.get_by_test_id("replay-estimate")).to_have_text("about 12 s")
     dialog.get_by_label("Type 240 to confirm").fill("240")
@@ -210,7 +210,7 @@ def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
         " WHERE target = %s ORDER BY id", (str(replay),)).fetchall()  # fmt: skip
     who = f"user {page.locator('.account .two').inner_text()}"
     assert acts[1:] == [
-        ("replay.start", who, "they mended it"),
-        ("replay.cancel", who, "they mended it"),
+        ("replay.start", who, "they repaired it"),
+        ("replay.cancel", who, "they repaired it"),
     ]
     assert acts[0][:2] == ("replay.draft", who)

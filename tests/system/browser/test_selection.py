@@ -126,7 +126,7 @@ def test_c116_new_dead_letters_do_not_change_an_open_replay_draft(site: Site, pa
     page.locator("input[name=pick]").nth(1).check()
     page.get_by_test_id("replay-selected").click()
     dialog = page.get_by_role("dialog")
-    dialog.get_by_label("Reason").fill("mended")
+    dialog.get_by_label("Reason").fill("repaired")
     records.dead(sub.id, 4)
     expect(page.locator("#new-rows")).to_contain_text("4 new")
     dialog.get_by_test_id("replay-start").click()

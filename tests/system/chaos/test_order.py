@@ -134,7 +134,7 @@ def test_ordered_delivery_is_sent_only_after_its_predecessor_finishes(
         dead, state, _ = delivery_of(db, events[DIES - 1])
         assert state == "DLQ"
         with db.transaction():
-            replay_delivery(db, dead, actor="dana", reason="mended")
+            replay_delivery(db, dead, actor="dana", reason="repaired")
         script.gates[WAITS].set()
         eventually(lambda: count_delivered(db, "o.x") == LAST)
         assert numbers(receiver) == SEEN

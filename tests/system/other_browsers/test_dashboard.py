@@ -87,7 +87,7 @@ def test_dead_letters_are_filtered_and_replayed(user, live, engine):
     user.type("[data-shows=sub] [data-finds]", name)
     user.click("[data-shows=sub] label:has([data-match])", name)
     user.click("[data-testid=replay-all]", "Replay all 3 that match")
-    user.type("dialog [name=reason]", "they mended it")
+    user.type("dialog [name=reason]", "they repaired it")
     assert f"sub={subscriptions[name]}" in user.driver.current_url
     user.click("[data-testid=replay-start]")
     user.sees("[data-testid=replay-delivered]", "3")

@@ -233,7 +233,7 @@ def test_a_replayed_dead_letter_re_enters_at_its_old_place(db: Connection[Any]) 
         "INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node)"
         " SELECT event_id, event_type, 'text/plain', 1, 'n' FROM webhook_deliveries"
     )
-    replay_delivery(db, first, actor="dana", reason="mended")
+    replay_delivery(db, first, actor="dana", reason="repaired")
     assert claim(db).claimed == ()
     finish(db, held)
     found = claim(db)
