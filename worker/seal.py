@@ -32,6 +32,10 @@ class _Sealed(NamedTuple):
     refs: RefsIndexUpdate | None
 
 
+def _needs_sealing(row: OutboxRow) -> bool:
+    return (row.payload, row.clear_refs, row.sealed_refs) != (None, None, None)
+
+
 def _has_time_for(row: OutboxRow, batch_size: int) -> bool:
     is_small = row.size < deflate.MIN_BYTES
     return batch_size < (_LOADED_FROM_ROWS if is_small else _BEHIND_FROM_ROWS)
@@ -73,7 +77,7 @@ class BatchSealer:
         """Seal rows for the next ``seal`` while the block runs. That call repeats what fails."""
         ids = self._ready.keys() & {row.event_id for row in rows}
         self._ready = {id_: self._ready[id_] for id_ in ids}
-        rows = [row for row in rows if row.event_id not in ids]
+        rows = [row for row in rows if row.event_id not in ids and _needs_sealing(row)]
         if not rows:
             yield
             return
