@@ -98,8 +98,8 @@ ROWS = (
     ("relay", "kept", "Kept rows read after a restart"),
     ("relay", "connections", "A worker's connections with 20 sources"),
     ("overload", "best", "HTTPS, best sustained deliveries/s"),
-    ("overload", "twice", "… offered twice that, as a share of it"),
-    ("overload", "backlog", "… from a backlog, as a share of it"),
+    ("overload", "twice", "… offered twice that"),
+    ("overload", "backlog", "… from a backlog, by a new worker"),
     ("https", "rate", "HTTPS, answers after 100 ms, published and delivered, per s"),
     ("https", "p50", "… from the call to the receiver, p50 ms"),
     ("https", "cpu", "… CPU seconds per 1,000"),
@@ -234,8 +234,11 @@ def overload(python: str, args: argparse.Namespace) -> Figures:
     with temporary_database(plan, say=log, python=python) as db:
         found = measure_overload(db, plan)
         db.run_fencepost_cli("verify", "--all")
-    best = found.best_sustained
-    return {"best": best, "twice": found.offered_twice / best, "backlog": found.from_backlog / best}
+    return {
+        "best": found.best_sustained,
+        "twice": found.offered_twice,
+        "backlog": found.from_backlog,
+    }
 
 
 def figures_of_runs(runs: Mapping[str, PublishBenchmarkResults], prefix: str) -> Figures:
