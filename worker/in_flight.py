@@ -36,7 +36,7 @@ from fencepost.worker.shares import (
     ConcurrencyBoosts,
 )
 from fencepost.worker.slow_start import SlowStarts
-from fencepost.worker.turns import FULL_TURN, Turns
+from fencepost.worker.turns import BUSY_FROM_REQUESTS, FULL_TURN, Turns
 
 DELIVERY_WAIT_REASON_TTL = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
@@ -116,7 +116,7 @@ class HeldLeaseRegistry:
         # Open requests by subscription. Tests are left out, because they use none of its share.
         self._requests_by_subscription: Counter[UUID] = Counter()
         self._requests_by_tenant: Counter[str] = Counter()  # open requests by tenant
-        self._turns = Turns(clock)
+        self._turns = Turns(clock, slots=concurrency)
         self._last_tenantless_subscription: UUID | None = None
         self._open_requests = 0
         self._ended_requests = 0
@@ -477,6 +477,8 @@ class HeldLeaseRegistry:
                 )
             if claimed.tenant is not None:
                 self._requests_by_tenant[claimed.tenant] += 1
+                if self._requests_by_tenant[claimed.tenant] >= BUSY_FROM_REQUESTS:
+                    self._turns.record_busy(claimed.tenant, now)
             else:
                 self._last_tenantless_subscription = claimed.subscription_id
             self._turns.record_lease(claimed.tenant, now)

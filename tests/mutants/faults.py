@@ -1054,6 +1054,13 @@ FAULTS: Final = [
         ("tests/worker/leases/test_burst.py",),
     ),
     Fault(
+        "busy tenants take longer turns than their share of the slots",
+        "worker/turns.py",
+        "min(SHORT_TURN, share)",
+        "SHORT_TURN",
+        ("tests/worker/leases/test_tenant_claims.py",),
+    ),
+    Fault(
         "retention's lag leaves out the events that a pass has kept",
         "fencepost/store/history/retention.sql",
         "unseen.lag, kept.lag",

@@ -107,7 +107,7 @@ def test_a_burst_keeps_its_rate_beside_a_quiet_tenant(site, clock, round_trip, l
 
 
 def test_turn_size_grows_with_database_latency_but_ignores_an_outlier():
-    turns = Turns(lambda: 0.0)
+    turns = Turns(lambda: 0.0, slots=1000)
     turns.record_lease("big", 0)
     turns.record_lease("quiet", 0)
     turns.record_round_trip(0)

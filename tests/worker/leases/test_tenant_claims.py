@@ -124,6 +124,22 @@ def test_tenant_gets_short_turns_while_other_tenants_are_active(db):
         assert in_flight.available_capacity(400).tenant_rooms["acme"] == turn
 
 
+@pytest.mark.parametrize(("each", "turn"), [(7, SHORT_TURN), (8, 400 // 20)])
+def test_busy_tenants_divide_the_slots_for_two_seconds(db, each, turn):
+    now = 0.0
+    in_flight = HeldLeaseRegistry(concurrency=400, share=32, backlog=100, clock=lambda: now)
+    for number in range(20):
+        endpoints(db, f"shop{number}", each=each)
+    in_flight.register_claim(claim(db, FreeWorkerCapacity(slots=400, share=32)), until=9)
+    assert in_flight.available_capacity(400).tenant_room == turn
+
+    now += 2  # their requests hang
+    for tenant in ("acme", "zeta"):
+        endpoints(db, tenant)
+    in_flight.register_claim(claim(db), until=9)
+    assert in_flight.available_capacity(400).tenant_room == SHORT_TURN
+
+
 def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant():
     limits, other = AdaptiveConcurrencyLimits(maximum=32, concurrency=8), uuid4()
     for _ in range(100):
