@@ -53,6 +53,20 @@ def test_counts_mail_and_buttons_match_the_ledger_in_random_histories(new_world)
 
 
 @pytest.mark.slow
+def test_resuming_and_removing_a_tenant_match_the_ledger(new_world):
+    """The first histories have none of these actions."""
+    steps = [
+        *((action, slot) for slot in (0, 1) for action in ("add", "go_down", "publish")),
+        *((action, 0) for action in ("pause_tenant", "publish", "resume_tenant", "remove")),
+        ("remove_tenant", 1),
+    ]
+    history = [histories.Step(*step, seed) for seed, step in enumerate(steps)]
+    outcome = histories.play(history, new_world)
+    assert outcome.rule is None, str(outcome)
+    assert outcome.done == history
+
+
+@pytest.mark.slow
 def test_long_outage_dead_letters_only_events_that_waited_three_days(new_world):
     """Few of the first histories leave an endpoint down for this long."""
     rng = random.Random(0)
