@@ -118,8 +118,10 @@ d.event_id = ANY (ARRAY(
     UNION ALL
     SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {tenants_condition}
     UNION ALL
-    SELECT k.event_id FROM webhook_reference_hashes k
-     WHERE k.hash = ANY (%(f_q_hashes)s::uuid[]) AND {tenants_condition}))
+    -- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
+    SELECT k.event_id FROM unnest(%(f_q_hashes)s::uuid[]) AS h(hash)
+     CROSS JOIN LATERAL (
+           SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {tenants_condition} OFFSET 0) k))
 
 -- name: search_tenants_condition
 k.tenant = ANY (%(f_q_tenants)s)

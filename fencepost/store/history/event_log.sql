@@ -44,7 +44,10 @@ e.id = ANY (%(waiting)s::uuid[] || ARRAY(
     UNION ALL
     SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(key)s AND {tenant_condition}
     UNION ALL
-    SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = ANY (%(hashes)s::uuid[]) AND {tenant_condition}
+    -- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
+    SELECT k.event_id FROM unnest(%(hashes)s::uuid[]) AS h(hash)
+     CROSS JOIN LATERAL (
+           SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {tenant_condition} OFFSET 0) k
     UNION ALL
    (SELECT i.id FROM webhook_events i
      WHERE i.id BETWEEN %(low)s::uuid AND %(high)s::uuid ORDER BY i.id DESC LIMIT 1000)))
