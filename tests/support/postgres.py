@@ -198,7 +198,9 @@ def restore_dump(url: str, server: EmbeddedServer) -> None:
         str(programs / "psql"), "-q", "-h", _host(server), "-U", "postgres", "-d", "fencepost"
     ])  # fmt: skip
     roles = shlex.join([str(programs / "pg_dumpall"), *of, "--roles-only"])
-    dump = shlex.join([str(programs / "pg_dump"), *of, str(source["dbname"])])
+    dump = shlex.join(
+        [str(programs / "pg_dump"), *of, "--no-toast-compression", str(source["dbname"])]
+    )
     user = choose_server_os_user(data)
     # Creating the two roles that every embedded server already has will fail.
     command = f"set -o pipefail; {roles} | {into}; {dump} | {into} -v ON_ERROR_STOP=1"

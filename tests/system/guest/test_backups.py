@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -13,6 +14,7 @@ import pytest
 from fencepost.local.postgres import choose_server_os_user, packaged_bin_dir
 from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
+from support import ROOT
 from support.host_app import Application, as_login, run
 from support.postgres import data_folder, following, halt
 from support.waiting import eventually
@@ -123,6 +125,9 @@ def test_delivery_continues_on_a_promoted_standby_without_intervention(guest, st
 def test_delivery_continues_after_pg_upgrade_from_15_to_18(guest, start_server, folder):
     old = start_server("old", PG15_BIN)
     guest.move_in(old.url())
+    page = (ROOT / "docs/reference/compression.md").read_text(encoding="utf-8")
+    for statement in re.findall(r"^ALTER TABLE .*", page, re.MULTILINE):  # the new one lacks lz4
+        run(old.url(), statement)
     with guest.serving(old.url()):
         old_data = data_folder(old)
     with Application(old.url()) as application:  # these wait through the upgrade
@@ -138,4 +143,10 @@ def test_delivery_continues_after_pg_upgrade_from_15_to_18(guest, start_server, 
     url = start_server("new").url()
     with guest.serving(url):
         assert run(url, "SHOW server_version_num")[0].startswith("18")
-        assert "Restored" not in guest.command(url, "migrate").stderr
+        said = guest.command(url, "migrate").stderr
+        (new_grants,) = run(
+            url,
+            "SELECT count(*) FROM pg_class, aclexplode(relacl)"
+            " WHERE privilege_type = 'MAINTAIN' AND grantee = 'fencepost_worker'::regrole",
+        )
+        assert f"Restored 0 owners and {new_grants} grants." in said
