@@ -2,6 +2,9 @@
 
 They type the server and the client. msgspec validates request bodies against them and turns them,
 with their docstrings, into the OpenAPI schemas. ``convert`` builds them from our dataclasses.
+
+These modules do not postpone their annotations. From Python 3.14 on, msgspec would look for the
+names in an inherited field in the subclass's module.
 """
 
 from fencepost.shapes.accounts import *

@@ -1,7 +1,5 @@
 """The shapes of users and tokens."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     TypeAlias,

@@ -1,7 +1,5 @@
 """The shapes of bulk replays, backfills and discards."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Literal,

@@ -1,7 +1,5 @@
 """The types and limits that the other shapes share, and errors."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Any,

@@ -1,7 +1,5 @@
 """The shapes of events, deliveries and their timelines."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Literal,

@@ -1,7 +1,5 @@
 """The shapes of the event catalogue."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Any,

@@ -1,7 +1,5 @@
 """The shapes of holds."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypedDict
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """The shapes of incidents and test messages."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Literal,

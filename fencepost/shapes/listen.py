@@ -1,7 +1,5 @@
 """The shapes that ``fencepost listen`` exchanges with the API."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Any,

@@ -1,7 +1,5 @@
 """The shapes of statistics, workers, nodes, keys, the audit log and alerts."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Any,

@@ -1,7 +1,5 @@
 """The shapes of filters and query strings."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Literal,

@@ -1,7 +1,5 @@
 """The shapes of sources and their refused rows."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Literal,

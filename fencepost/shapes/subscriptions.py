@@ -3,8 +3,6 @@
 An option's bounds, pattern and choices come from its declaration in ``subscriptions.options``.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict
 
 from msgspec import Meta

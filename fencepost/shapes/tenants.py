@@ -1,7 +1,5 @@
 """The shapes of tenants and their portal links."""
 
-from __future__ import annotations
-
 from typing import (
     Annotated,
     Final,

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime, timedelta, timezone
+from typing import ForwardRef, is_typeddict
 from uuid import UUID
 
+from fencepost import shapes
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import build_timeline
 from fencepost.models import (
@@ -110,3 +112,11 @@ def test_replay_has_remaining_and_in_flight_counts() -> None:
     assert (shown["remaining"], shown["in_flight"]) == (2, 1)
     assert shown["subscriptions"] == [{"subscription_id": str(ID), "eligible": 8, "requeued": 5}]
     json.dumps(shown)
+
+
+def test_no_shape_postpones_its_annotations():
+    """From Python 3.14 on, msgspec cannot resolve those that another module inherits."""
+    declared = [each for each in vars(shapes).values() if is_typeddict(each)]
+    assert shapes.Pausing in declared
+    for shape in declared:
+        assert ForwardRef not in map(type, shape.__annotations__.values()), shape
