@@ -49,6 +49,8 @@ ALSO_WITH_REQUESTS := tests/system/chaos/test_crashes.py tests/system/acceptance
 # The tests of all that is below the dashboard and the commands.
 CORE := $(addprefix tests/,access bench catalogue deliveries encryption expressions health history local migrations \
     publishing receiver relay settings stats store subscriptions worker)
+# Those of the commands and the dashboard, except two that need the extra `dev`.
+INTERFACES := tests/cli tests/dashboard --ignore=tests/dashboard/api/test_openapi.py --ignore=tests/dashboard/test_grafana.py
 # The tests that depend on the version of PostgreSQL.
 SERVER_TESTS := $(addprefix tests/fleet/test_,embargoes.py membership.py removal.py) $(CORE) --ignore=tests/worker/transport
 # Which tests are repeated on other versions.
@@ -182,15 +184,17 @@ test-guest: needs.pg15 setup ## dumps, restores, replication and pg_upgrade besi
 test-pg15: needs.pg15 needs.slow setup ## the tests on PostgreSQL again, on the oldest version that is supported
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(SERVER_TESTS)
 
+# SQLAlchemy before 2.0.51 cannot roll back a session whose PREPARE fails, with or without Fencepost.
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
-	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) tests/cli/test_up.py tests/dashboard/views/test_pages.py tests/dashboard/api/test_fast_path.py
+	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) $(INTERFACES) \
+	    --deselect tests/publishing/test_two_phase.py::test_failed_prepare_rolls_back_the_event
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
 	@PYTHON=$(BIN)/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
 
 test-newest: needs.conda $(VENV)/newest/bin/pytest ## a part of the tests on the newest Python; needs micromamba
-	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE)
+	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) $(INTERFACES)
 
 $(VENV)/newest/bin/pytest: pyproject.toml constraints.txt | setup
 	@micromamba create -y -q -p $(VENV)/python -c conda-forge 'python<3.16'

@@ -593,11 +593,17 @@ def test_django_asks_the_other_database_whether_it_has_changed(url, send, commit
 
 
 @pytest.mark.parametrize("other", ["SQLite", "the default connection"])
-def test_django_publishes_with_an_unwritten_sqlite_or_duplicate_alias(url, send, committed, other):
+def test_django_publishes_with_an_unwritten_sqlite_or_duplicate_alias(
+    url, send, committed, other, tmp_path
+):
     with django_with(url):
         connections = django_db.connections
         if other == "SQLite":
-            sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "OPTIONS": {}}
+            sqlite = {
+                "ENGINE": "django.db.backends.sqlite3",
+                "NAME": tmp_path / "db",
+                "OPTIONS": {},
+            }
             connections.settings["other"] = connections.settings["default"] | sqlite
         else:
             connections["other"] = connections["default"]

@@ -8,7 +8,6 @@ from pathlib import Path
 import psycopg
 import pytest
 import sqlalchemy
-from packaging.version import Version
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -107,10 +106,6 @@ def test_the_event_commits_with_every_connection_or_not_at_all(session, producer
         assert committed() == (count, count)
 
 
-@pytest.mark.skipif(
-    Version(sqlalchemy.__version__) < Version("2.0.51"),
-    reason="this SQLAlchemy cannot roll back any session whose PREPARE fails",
-)
 def test_failed_prepare_rolls_back_the_event(session, producer, committed):
     session.add(Note())
     publish(session, "a.b", {}, producer=producer)
