@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -22,9 +21,6 @@ _BEHIND_FROM_ROWS: Final = 100
 
 _LOADED_FROM_ROWS: Final = 20
 """From here on, small payloads stay as they are: zlib costs more than encrypting them."""
-
-_HEAD_START_SECONDS_PER_ROW: Final = 8e-6
-"""Time for the write to be sent. Beside sealing, each of its system calls waits for the GIL."""
 
 
 class _Sealed(NamedTuple):
@@ -83,7 +79,6 @@ class BatchSealer:
             return
         self._load_hash_key(conn, rows)
         with ThreadPoolExecutor(1, thread_name_prefix="fanout-seal") as pool:
-            pool.submit(threading.Event().wait, len(rows) * _HEAD_START_SECONDS_PER_ROW)
             pool.submit(self._make_ready, rows)
             yield
 
