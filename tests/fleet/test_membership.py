@@ -235,9 +235,7 @@ def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path)
         as_if_upgraded(fleet.b.url)
         old = of_release(PREVIOUS, environ(fleet.b.url))
         with Program(old, tmp_path / "worker.log", name="old"):
-            eventually(lambda: fleet.b.rows("SELECT FROM webhook_reports"))
-    report(fleet.b)
-    assert fleet.a.value("SELECT state FROM webhook_subscriptions") == "paused"
+            eventually(lambda: fleet.a.value("SELECT state FROM webhook_subscriptions") == "paused")
     assert fleet.b.rows("SELECT last_status FROM webhook_deliveries ORDER BY 1") == [
         (410,),
         (None,),
