@@ -308,17 +308,25 @@ def id_range_of_prefix(text: str) -> tuple[UUID, UUID] | None:
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
-def _search_text_condition(scope: DeliveryFilter) -> _ConditionWithParams:
-    text = scope.q or ""
-    of_tenants = _SQL.search_tenants_condition if scope.tenant else _SQL.no_condition
-    by_key = sql.SQL(_SQL.search_by_key_condition).format(tenants_condition=sql.SQL(of_tenants))
-    params: dict[str, Any] = {
+def query_by_key_or_ref(
+    text: str, ref_hashes: Collection[UUID], tenants: Sequence[str]
+) -> tuple[sql.Composable, dict[str, Any]]:
+    """Return a query and its parameters for the ids of events with this key or reference."""
+    of_tenants = _SQL.search_tenants_condition if tenants else _SQL.no_condition
+    query = sql.SQL(_SQL.find_events_by_key_or_ref).format(tenants_condition=sql.SQL(of_tenants))
+    return query, {
         # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
         # encoding might reject other characters.
-        "f_q": scope.q if text.isascii() else None,
-        "f_q_hashes": list(scope.ref_hash),
-        "f_q_tenants": list(scope.tenant),
+        "f_q": text if text.isascii() else None,
+        "f_q_hashes": list(ref_hashes),
+        "f_q_tenants": list(tenants),
     }
+
+
+def _search_text_condition(scope: DeliveryFilter) -> _ConditionWithParams:
+    text = scope.q or ""
+    event_ids, params = query_by_key_or_ref(text, scope.ref_hash, scope.tenant)
+    by_key = sql.SQL(_SQL.search_by_key_condition).format(event_ids=event_ids)
     if ids := id_range_of_prefix(text):
         params |= {"f_q_low": ids[0], "f_q_high": ids[1]}
         return sql.SQL(_SQL.search_by_id_or_key_condition).format(by_key=by_key), params

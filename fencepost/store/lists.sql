@@ -110,18 +110,19 @@ d.attempt_count <= %(f_max_attempts)s
 (d.next_attempt_at IS NULL AND d.worker_id IS NULL
  AND coalesce(d.dead_at, d.updated_at) >= d.created_at + %(f_min_ms)s * interval '1 millisecond')
 
+-- name: find_events_by_key_or_ref
+SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
+UNION ALL
+SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {tenants_condition}
+UNION ALL
+-- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
+SELECT k.event_id FROM unnest(%(f_q_hashes)s::uuid[]) AS h(hash)
+ CROSS JOIN LATERAL (
+       SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {tenants_condition} OFFSET 0) k
+
 -- name: search_by_key_condition
--- Match by idempotency key or reference.
 -- ANY (ARRAY(...)) lets the planner use the index on event_id, even inside an OR.
-d.event_id = ANY (ARRAY(
-    SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
-    UNION ALL
-    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {tenants_condition}
-    UNION ALL
-    -- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
-    SELECT k.event_id FROM unnest(%(f_q_hashes)s::uuid[]) AS h(hash)
-     CROSS JOIN LATERAL (
-           SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {tenants_condition} OFFSET 0) k))
+d.event_id = ANY (ARRAY({event_ids}))
 
 -- name: search_tenants_condition
 k.tenant = ANY (%(f_q_tenants)s)

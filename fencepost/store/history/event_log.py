@@ -18,7 +18,7 @@ from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.health.account_conditions import HAS_PASSED_BY
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import list_deliveries_of_events
-from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix
+from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix, query_by_key_or_ref
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.bodies import FilterRejection
 
@@ -75,15 +75,12 @@ def list_events(
         sql.SQL(_SQL.tenant_condition if scope.tenant else _SQL.no_condition)
     ]
     if text := scope.q:
-        of_tenant = _SQL.key_tenant_condition if scope.tenant else _SQL.no_condition
-        conditions.append(
-            sql.SQL(_SQL.search_condition).format(tenant_condition=sql.SQL(of_tenant))
+        event_ids, search_params = query_by_key_or_ref(
+            text, events.hash_ref(conn, keyring, text), [scope.tenant] if scope.tenant else []
         )
+        conditions.append(sql.SQL(_SQL.search_condition).format(event_ids=event_ids))
+        params |= search_params
         params["low"], params["high"] = id_range_of_prefix(text) or (None, None)
-        # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
-        # encoding might reject other characters.
-        params["key"] = text if text.isascii() else None
-        params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_in_outbox_by_ref(conn, keyring, text, scope.tenant)
     indexed_conditions = sql.SQL(" AND ").join([*period, *conditions])
     scanned_conditions: list[sql.Composable] = []

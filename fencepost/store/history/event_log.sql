@@ -40,20 +40,10 @@ e.id = ANY (ARRAY(SELECT m.id FROM webhook_misdated_events(%(since)s, %(until)s)
 
 -- name: search_condition
 e.id = ANY (%(waiting)s::uuid[] || ARRAY(
-    SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(key)s
-    UNION ALL
-    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(key)s AND {tenant_condition}
-    UNION ALL
-    -- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
-    SELECT k.event_id FROM unnest(%(hashes)s::uuid[]) AS h(hash)
-     CROSS JOIN LATERAL (
-           SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {tenant_condition} OFFSET 0) k
+    {event_ids}
     UNION ALL
    (SELECT i.id FROM webhook_events i
      WHERE i.id BETWEEN %(low)s::uuid AND %(high)s::uuid ORDER BY i.id DESC LIMIT 1000)))
-
--- name: key_tenant_condition
-k.tenant = %(tenant)s
 
 -- name: list_filter_exclusions
 SELECT i.id, f.*
