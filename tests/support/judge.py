@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from support.ledger import HOUR, MINUTE, PAUSE_AFTER, RETENTION, SECOND, require
 
+ALERTS_EVERY = 20 * SECOND
 TOLD_AFTER = 10 * MINUTE
 RELAPSE_WITHIN = 15 * MINUTE
 CALM_AFTER = 22 * MINUTE  # the time for a relapse, and that over which failures are counted
@@ -513,6 +514,12 @@ class Judge:
         alerts = [each for _, each in self._ledger.alerts if each["subscription_id"] == endpoint.id]
         return [each["state"] for each in alerts if each["kind"] == kind][-1:] == ["open"]
 
+    def _has_just_failed_again(self, endpoint):
+        """Whether its first failure since a hold's release is too new for the alerts."""
+        releases = [hold.until for hold in self._ledger.holds if hold.until]
+        failures = [at for at in endpoint.failures if at > max(releases, default=at)]
+        return bool(failures) and self._ledger.now - failures[0] < ALERTS_EVERY
+
     def _check_that_stop_was_told(self, endpoint):
         stop = endpoint.stop
         if stop is None or self._ledger.now - stop.at < MINUTE:
@@ -544,7 +551,7 @@ class Judge:
         if is_lasting and self._is_down(endpoint) and not ledger.is_held(endpoint):
             require(incident.stage == "told", "an outage is told", details)
             is_open = self._is_alert_open(endpoint, "subscription.failing")
-            require(is_open, "an outage is told", details)
+            require(is_open or self._has_just_failed_again(endpoint), "an outage is told", details)
             if endpoint.stops and (stop := endpoint.stops[-1]).heard["notice"]:
                 is_told = any(at > stop.at for at in self._times_told_failing(incident.id))
                 require(is_told, "a pause is not the last word on an outage", details)
