@@ -17,7 +17,7 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN d.discarded_at IS NOT NULL THEN 'discarded'
      WHEN d.dead_at IS NOT NULL THEN 'dead'
      WHEN d.worker_id IS NULL AND {is_paused} THEN 'held'
-     WHEN {is_deferred} THEN 'waiting'
+     WHEN {is_deferred} OR {is_on_hold} THEN 'waiting'
      WHEN {is_awaited_by_incident} OR d.last_error IS NOT NULL
           OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
 

@@ -171,6 +171,17 @@ def test_send_buttons_show_while_an_endpoint_is_down_but_not_during_a_hold(shop,
     assert "On hold" in read(delivery_path)
 
 
+def test_recovered_incident_counts_new_held_events_before_a_worker_defers_them(shop, read):
+    shop.go_down()
+    shop.answer(OK)
+    shop.run(300, every=60)
+    shop.publish(3)
+    shop.simulation.workers[0].fan_out_without_room()
+    assert "Nothing is missing" in read(shop.incident_path)
+    shop.hold()
+    assert "works again, but 3 events are on hold" in read(shop.incident_path)
+
+
 def test_failing_mail_says_that_deferred_events_are_sent_automatically(shop):
     shop.go_down()
     ids = shop.column("SELECT id FROM webhook_incidents")
