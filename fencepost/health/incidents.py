@@ -140,7 +140,7 @@ class AttemptOutcome(NamedTuple):
         delivery_id: the failed delivery or, for successes, the newest that passed the filter.
         is_own: the event is an alert or a notice.
         is_rejected: the failure is of a kind that is not retried.
-        is_first: no earlier attempt of the delivery counts.
+        is_first: the delivery's first failure at its receiver, or its first since it had finished.
         tried_since: the delivery's first attempt.
     """
 

@@ -52,15 +52,17 @@ failures AS MATERIALIZED (
     SELECT d.subscription_id, e.*, coalesce(e.detail ->> 'class', 'failed') AS cause, n.state = 'DLQ' AS is_dead,
            d.event_type LIKE 'fencepost.%%' AS is_own,
            n.state = 'DLQ' AND n.detail ->> 'reason' <> 'budget_spent' AS is_rejected,
-           (SELECT (p.detail -> 'attempt')::int <= d.budget_start + 1 FROM webhook_delivery_attempts p
-             WHERE p.delivery_id = e.delivery_id AND p.seq = e.seq - 1) IS TRUE AS is_first,
+           (SELECT p.state FROM webhook_delivery_attempts p
+             WHERE p.delivery_id = e.delivery_id AND p.seq < e.seq
+               AND (p.state IN ('DLQ', 'DELIVERED')
+                    OR p.state = 'FAILED' AND p.detail ->> 'class' = ANY (%(causes)s::text[]))
+             ORDER BY p.delivery_id DESC, p.seq DESC LIMIT 1) IS DISTINCT FROM 'FAILED' AS is_first,
            (SELECT p.created_at FROM webhook_delivery_attempts p
              WHERE p.delivery_id = e.delivery_id AND p.state = 'ATTEMPTED'
              ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since
       FROM ends e
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.event_type, d.budget_start FROM webhook_deliveries d
-            WHERE d.id = e.delivery_id OFFSET 0) d
+           SELECT d.subscription_id, d.event_type FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
      CROSS JOIN LATERAL (
            SELECT n.state, n.detail FROM webhook_delivery_attempts n
             WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n

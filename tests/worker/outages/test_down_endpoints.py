@@ -58,6 +58,23 @@ def test_no_deferral_for_two_events_429s_or_a_custom_retry_schedule(
     assert receivers.arrivals.keys() >= set(events)
 
 
+def test_sending_one_bad_event_again_and_again_defers_no_other(receivers):
+    receivers.add()
+    (bad,) = receivers.publish()
+    receivers.answer(lambda request: UNAVAILABLE if request.event == bad else OK)
+    receivers.run()
+    (id_,) = receivers.column("SELECT id FROM webhook_deliveries")
+    people = receivers.simulation.people
+    for _ in range(3):
+        with people.transaction():
+            deliveries.replay_delivery(people, id_, actor="dana")
+        receivers.run()
+    receivers.run(160)
+    events = receivers.publish(3)
+    receivers.run()
+    assert receivers.arrivals.keys() == set(events)
+
+
 def test_retries_of_bad_events_between_successes_delay_no_other(receivers):
     receivers.add()
     receivers.answer(lambda request: UNAVAILABLE if request.type == "bad.one" else OK)
