@@ -91,6 +91,7 @@ def _play(history, world, outcome):
         outcome.done.append(step)
         if step.is_hasty or step.action == "add":
             world.send()
+            world.judge.follow_retention()
             continue
         if step.action != "wait":
             world.tick()

@@ -103,7 +103,7 @@ class Judge:
     # States, health and stages
 
     def check_states(self):
-        self._follow_retention()
+        self.follow_retention()
         said = {each["id"]: each for each in self._screens.api("/subscriptions")["data"]}
         self.read_incidents()
         self.take_snapshots()
@@ -127,7 +127,7 @@ class Judge:
             for endpoint in self._endpoints
         }
 
-    def _follow_retention(self):
+    def follow_retention(self):
         ledger = self._ledger
         old = [each for each in ledger.events.values() if ledger.now - each.at > RETENTION - DAY]
         if old:
