@@ -190,9 +190,11 @@ def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
     """Return the filter that lists the deliveries in one place of an incident's account."""
     account = report.account
     # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
-    is_lacking = place in {Place.WAITING, Place.HELD, Place.DEAD} and getattr(account, place)
-    if is_lacking or (place is Place.ERASED and account.erased == account.to_close):
+    if place in {Place.WAITING, Place.HELD, Place.DEAD} and getattr(account, place):
         return DeliveryFilter(sub=(report.subscription.id,), account=place)
+    # The portal reads only the incident's node, and cannot filter by ``discarded``.
+    if place is Place.ERASED and account.erased == account.to_close and not is_portal_request():
+        return DeliveryFilter(sub=(report.subscription.id,), account=place, discarded=False)
     return DeliveryFilter(incident=report.incident.id, account=place)
 
 

@@ -206,6 +206,21 @@ def test_erased_events_are_counted_separately_and_can_be_discarded(api, operator
     assert "not all events arrived: 3 were erased" in closed["summary"]
 
 
+def test_link_to_erased_events_leaves_out_those_discarded_before_the_incident(
+    app, api, operator, records, sub
+):
+    earlier, lacking = records.deliveries(sub, 2)
+    for id_ in (earlier, lacking):
+        api.post(f"/events/{api.get(f'/deliveries/{id_}')['event_id']}/erase")
+    records.discard(earlier)
+    url = answer_410(records, sub)
+    assert api.get(url)["account"]["erased"] == 1
+    for client, root in ((operator, ""), (portal_client(app, records), "/portal")):
+        link = re.search(r'href="([^"]*account=erased[^"]*)"', client.get(root + url).text)[1]
+        page = client.get(link.replace("&amp;", "&")).text
+        assert [id_ for id_ in (earlier, lacking) if str(id_) in page] == [lacking]
+
+
 def test_recovery_mail_counts_the_events_discarded_on_resume(api, records, sub, new_mail):
     url = answer_410(records, sub)
     assert new_mail()
