@@ -93,7 +93,8 @@ class Account:
         staying: the missing deliveries that no button sends now: their type is on hold, or they
             are untried and wait for their endpoint.
         oldest_at: when the oldest missing delivery was created.
-        later: what the endpoint lacks now, if this is the account of a settled incident.
+        later: the events that are missing now, if this is the account of a settled incident.
+        later_erased: likewise, the erased events that are not discarded yet.
         nodes_away: the nodes that may have its events, and could not be asked.
         expired_before: retention may have deleted events that passed it by before this time.
         is_aged: it may have deleted some of them since, so their fate is no longer known.
@@ -113,6 +114,7 @@ class Account:
     on_hold: int = 0
     staying: int = 0
     later: int = 0
+    later_erased: int = 0
     nodes_away: int = 0
     oldest_at: datetime | None = None
     oldest_held_at: datetime | None = None
@@ -256,6 +258,8 @@ class Account:
         if unwanted := sum(each.unfetched for each in periods if not each.given_up_at):
             types = "is of a type" if unwanted == 1 else "are of types"
             clauses.append(f"{unwanted:,} that passed it by {types} that it no longer takes")
+        if self.later_erased:
+            clauses.append(_describe_given_up(Place.ERASED, self.later_erased, "erased later", ()))
         if self.expired_before:
             day = f"{self.expired_before.astimezone(UTC):%Y-%m-%d}"
             clauses.append(f"any that passed it by before {day} are no longer stored")

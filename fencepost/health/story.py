@@ -159,7 +159,8 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     name = sub.name if for_customer else qualified_subscription_name(incident.tenant, sub.name)
     if sub.removed_at:
         when = "" if incident.recovered_at else " while it failed"
-        lost = report.account.touched - report.account.arrived + report.account.later
+        account = report.account
+        lost = account.touched - account.arrived + account.later + account.later_erased
         never_arrived = f"; {report.count_in_words(lost)} never arrived" if lost else ""
         return f"{name} was removed{when}{never_arrived}"
     if sub.tenant not in {incident.tenant, "*"}:

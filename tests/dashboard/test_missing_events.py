@@ -570,6 +570,19 @@ def test_summary_omits_the_actor_of_a_discard_that_was_undone(api, records, sub)
     assert summary.endswith("2 were discarded by token ci admin")
 
 
+def test_settled_incident_tells_later_erased_events_from_missing_ones(api, records, sub):
+    url = f"/incidents/{make_failing(records, sub)}"
+    deliver_all(records)
+    review(records, 100, 1100)
+    ends = (
+        "has missed 1 event since; 1 was erased later",
+        "not all events arrived: 2 were erased later",
+    )
+    for id_, end in zip(records.dead(sub, 2), ends, strict=True):
+        api.post(f"/events/{api.get(f'/deliveries/{id_}')['event_id']}/erase")
+        assert api.get(url)["summary"].endswith(end)
+
+
 def test_send_missing_command_reports_events_missed_after_settling(records, sub, environ, db_url):
     incident = make_failing(records, sub)
     deliver_all(records)

@@ -586,8 +586,6 @@ def _fault_in_words(words, places, given_up, is_over):
     """Return what is untrue in a sentence about what an endpoint lacks, or None."""
     surely = places["late"] + places["held"] + places["dead"] + places["to_fetch"]
     at_most = surely + places["waiting"] - places["late"]
-    if re.search("events? since", words):  # a settled incident does not count erased ones apart
-        at_most += places["erased"]
     said = {
         name: sum(1 if number == "an" else int(number) for number in claim.findall(words))
         for name, claim in _CLAIMS.items()

@@ -164,7 +164,9 @@ def read_account(
         if start := earliest_time(starts):
             later = max(start, settled_at)
             lacks += add_up(lambda node: Account(off_periods=read_off_periods(node, sub, later)))
-        account = replace(account, later=lacks.missing + lacks.to_close, on_hold=lacks.on_hold)
+        account = replace(
+            account, later=lacks.missing, later_erased=lacks.to_close, on_hold=lacks.on_hold
+        )
     off_until = earliest_time([until, settled_at])
 
     def read_node(node: Connection[Any]) -> Account:
