@@ -604,14 +604,17 @@ class People:
             return None
 
         def lost():
-            closing = [owed for owed in ledger.at(endpoint, "erased") if owed.is_closed is False]
+            closing = [owed for owed in ledger.at(endpoint, "erased") if not owed.is_closed]
             missing = self._sent_by(endpoint, incident)
             return closing + [owed for owed in missing if owed.state != "waiting"]
 
         def number_in(page):
             return _number(_form_for(page, "/discard-missing").label)
 
-        press = _Press(self, person, "/discard-missing", number_in, lost)
+        def may_be_closed():
+            return sum(owed.is_closed is None for owed in erased)
+
+        press = _Press(self, person, "/discard-missing", number_in, lost, may_be_closed)
         dialog = person.open(html.unescape(link[1]))
         told = press.run(dialog, self._meanwhile(endpoint, rng, may_pause=False))
         self.world.simulation.finish_bulk_actions()
