@@ -316,10 +316,17 @@ class Ledger:
     def see_workers_run(self):
         for endpoint in self.endpoints:
             for owed in endpoint.owed.values():
+                if owed.state == "discarded" and not owed.queued_at:
+                    self._discard_at_fan_out(endpoint, owed)
                 owed.queued_at = owed.queued_at or self.now
                 if owed.state == "waiting" and not endpoint.max_attempts:
                     self._age(endpoint, owed)
         self._aged_at = self.now
+
+    def _discard_at_fan_out(self, endpoint, owed):
+        """An event in the outbox is discarded by the workers, later than it was asked for."""
+        endpoint.given_up.remove((owed.changed_at, "discarded", "operator"))
+        self.give_up(endpoint, [owed], "operator")
 
     def _age(self, endpoint, owed):
         """A pause or a hold stops the three days, from when the event is due."""
