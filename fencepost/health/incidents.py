@@ -370,7 +370,8 @@ class Incident:
         return self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
 
     def _has_lasted_since(self, start: datetime) -> bool:
-        return all(at is None or at <= start for at in (self.last_success_at, self.resumed_at))
+        """Outcomes that are recorded together share their time, so a success then counts too."""
+        return all(at is None or at < start for at in (self.last_success_at, self.resumed_at))
 
     def _restarts_days_until_pause(
         self, failure: AttemptOutcome, edited_at: datetime | None

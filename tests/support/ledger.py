@@ -186,7 +186,7 @@ class Endpoint:
 
     def has_only_failed_since(self, at):
         """Whether it has had no success and no resume since."""
-        return all(each <= at for each in [*self.successes[-1:], self.resumed_at or at])
+        return all(each < at for each in [*self.successes[-1:], self.resumed_at] if each)
 
     def filters_out(self, event):
         return self.has_filter and event.total is not None and event.total <= 100
@@ -498,9 +498,8 @@ class Ledger:
     def _see_retryable_failure(self, endpoint, owed):
         endpoint.retryable.append((self.now, owed.attempts == 1))
         run = [each for each in endpoint.retryable if endpoint.has_only_failed_since(each[0])]
-        since = run[0][0]
         is_wide = sum(is_first for _, is_first in run) >= 3 or len(run) >= 50
-        if is_wide and self.now - since >= MINUTE:
+        if is_wide and self.now - (since := run[0][0]) >= MINUTE:
             endpoint.outage = endpoint.outage or Outage(since)
 
     def see_last_requests(self, endpoint, since, read_end):

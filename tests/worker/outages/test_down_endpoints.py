@@ -58,6 +58,19 @@ def test_no_deferral_for_two_events_429s_or_a_custom_retry_schedule(
     assert receivers.arrivals.keys() >= set(events)
 
 
+def test_failures_that_are_recorded_together_with_a_success_begin_no_outage(receivers):
+    receivers.add()
+    receivers.publish(8)
+    receivers.answer(lambda _: OK if len(receivers.arrivals) < 5 else UNAVAILABLE)
+    receivers.run()
+    assert len({request.at for request in receivers.requests[-4:]}) == 1
+    receivers.run(160)
+    receivers.answer(OK)
+    events = receivers.publish(3)
+    receivers.run()
+    assert receivers.arrivals.keys() >= set(events)
+
+
 def test_sending_one_bad_event_again_and_again_defers_no_other(receivers):
     receivers.add()
     (bad,) = receivers.publish()
