@@ -135,9 +135,9 @@ def test_list_keeps_scroll_and_focus_and_shows_a_count_of_new_rows(site: Site, p
     watch(page, f"/deliveries?sub={sub.id}")
     link = page.get_by_test_id(f"row-{first}").locator("[data-main]")
     link.focus()
-    page.mouse.wheel(0, 300)
-    eventually(lambda: page.evaluate("scrollY") > 100)
-    where = page.evaluate("scrollY")
+    page.evaluate("scrollBy({top: 300, behavior: 'instant'})")
+    assert page.evaluate("scrollY") > 100
+    top = link.bounding_box()["y"]
     page.locator(".range").evaluate("e => e.open = true")
     records.send(first, 503)
     expect(page.get_by_test_id(f"row-{first}")).to_contain_text("Retrying")
@@ -145,7 +145,7 @@ def test_list_keeps_scroll_and_focus_and_shows_a_count_of_new_rows(site: Site, p
     expect(page.locator("#new-rows")).to_contain_text("2 new, show")
     assert page.locator("#rows tr").count() == 30
     expect(link).to_be_focused()
-    assert abs(page.evaluate("scrollY") - where) < 300
+    assert link.bounding_box()["y"] == pytest.approx(top, abs=2)
     assert page.locator(".range").evaluate("e => e.open") is True
     page.keyboard.press(".")
     expect(page.locator("#rows tr")).to_have_count(32)
