@@ -94,7 +94,7 @@ class Account:
             are untried and wait for their endpoint.
         oldest_at: when the oldest missing delivery was created.
         later: the events that are missing now, if this is the account of a settled incident.
-        later_erased: likewise, the erased events that are not discarded yet.
+        later_erased: the endpoint's current ``to_close``, if the incident is settled.
         nodes_away: the nodes that may have its events, and could not be asked.
         expired_before: retention may have deleted events that passed it by before this time.
         is_aged: it may have deleted some of them since, so their fate is no longer known.

@@ -65,6 +65,11 @@ def publish(records, count, tenant="acme"):
     return ids
 
 
+def erase_event_of(api, delivery_id):
+    event_id = api.get(f"/deliveries/{delivery_id}")["event_id"]
+    api.post(f"/events/{event_id}/erase")
+
+
 def recover(records, sub, after=1000):
     track(records.conn)
     records.send(records.deliveries(sub)[0], 200)
@@ -186,7 +191,7 @@ def test_erased_events_are_counted_separately_and_can_be_discarded(api, operator
     dead = records.dead(sub, 6)
     recover(records, sub)
     for id_ in dead[:3]:
-        api.post(f"/events/{api.get(f'/deliveries/{id_}')['event_id']}/erase")
+        erase_event_of(api, id_)
     url = latest_incident(records)
     assert api.get(url)["account"].items() >= {"dead": 3, "erased": 3, "missing": 3}.items()
     outlook = text_of(operator.get("/dlq").text, "outlook", "p")
@@ -211,7 +216,7 @@ def test_link_to_erased_events_leaves_out_those_discarded_before_the_incident(
 ):
     earlier, lacking = records.deliveries(sub, 2)
     for id_ in (earlier, lacking):
-        api.post(f"/events/{api.get(f'/deliveries/{id_}')['event_id']}/erase")
+        erase_event_of(api, id_)
     records.discard(earlier)
     url = answer_410(records, sub)
     assert api.get(url)["account"]["erased"] == 1
@@ -579,7 +584,7 @@ def test_settled_incident_tells_later_erased_events_from_missing_ones(api, recor
         "not all events arrived: 2 were erased later",
     )
     for id_, end in zip(records.dead(sub, 2), ends, strict=True):
-        api.post(f"/events/{api.get(f'/deliveries/{id_}')['event_id']}/erase")
+        erase_event_of(api, id_)
         assert api.get(url)["summary"].endswith(end)
 
 

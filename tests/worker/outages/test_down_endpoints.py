@@ -13,6 +13,14 @@ from support.outages import HOUR, OK, UNAVAILABLE
 pytestmark = pytest.mark.slow
 
 
+def assert_that_later_events_are_not_deferred(receivers):
+    receivers.run(160)
+    receivers.answer(OK)
+    events = receivers.publish(3)
+    receivers.run()
+    assert receivers.arrivals.keys() >= set(events)
+
+
 def test_a_down_endpoint_gets_a_request_a_minute_and_then_its_backlog(receivers, monkeypatch):
     monkeypatch.setattr("fencepost.store.sending.deferrals.DELIVERIES_PER_BATCH", 7)
     receivers.add()
@@ -51,11 +59,7 @@ def test_no_deferral_for_two_events_429s_or_a_custom_retry_schedule(
     receivers.add(**options)
     receivers.answer(reply)
     receivers.publish(count)
-    receivers.run(160)
-    receivers.answer(OK)
-    events = receivers.publish(3)
-    receivers.run()
-    assert receivers.arrivals.keys() >= set(events)
+    assert_that_later_events_are_not_deferred(receivers)
 
 
 def test_failures_that_are_recorded_together_with_a_success_begin_no_outage(receivers):
@@ -64,11 +68,7 @@ def test_failures_that_are_recorded_together_with_a_success_begin_no_outage(rece
     receivers.answer(lambda _: OK if len(receivers.arrivals) < 5 else UNAVAILABLE)
     receivers.run()
     assert len({request.at for request in receivers.requests[-4:]}) == 1
-    receivers.run(160)
-    receivers.answer(OK)
-    events = receivers.publish(3)
-    receivers.run()
-    assert receivers.arrivals.keys() >= set(events)
+    assert_that_later_events_are_not_deferred(receivers)
 
 
 def test_sending_one_bad_event_again_and_again_defers_no_other(receivers):
