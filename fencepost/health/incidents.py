@@ -205,6 +205,7 @@ class Incident:
             paused.
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
+        last_success_at: if it is from before ``began_at``, it may be rounded down to its minute.
         outage_since: the start of a run of nothing but retryable failures, other than 429. It has
             ``outage_failures``, of which ``outage_events`` were a delivery's first.
         has_bad_events: in that run, an event failed that had kept failing before the last success.
@@ -714,7 +715,10 @@ def _start_record_at_failure(
     )
     if unrelated_record:
         record.set_outcomes_per_minute(unrelated_record.minutes)
+        record.last_success_at = unrelated_record.last_success_at
         unrelated_record.closed_at = failure.at
     else:
         record.set_outcomes_per_minute(earlier_minutes)
+        if starts := [minute.at for minute in earlier_minutes if minute.delivered]:
+            record.last_success_at = datetime.fromtimestamp(starts[-1], UTC)
     return record

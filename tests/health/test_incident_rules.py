@@ -10,6 +10,7 @@ import pytest
 from fencepost.health.incidents import (
     MAX_RELAPSES_IN_HISTORY,
     AttemptOutcome,
+    MinuteOutcomeCounts,
     SubscriptionSnapshot,
     apply_attempt_outcomes,
 )
@@ -71,6 +72,21 @@ def test_failure_followed_by_a_success_opens_no_incident():
 def test_an_incident_begins_with_its_own_first_failure():
     (incident,) = incidents(failures(0, 400, 500) + successes(5, count=50), 500)
     assert incident.began_at == at(400)
+
+
+@pytest.mark.parametrize(("delivered", "down_since"), [(0, at(120)), (1, None)])
+def test_bad_events_make_no_endpoint_down_that_has_a_recent_success(delivered, down_since):
+    new_events = [each._replace(is_first=True) for each in failures(120, 121, 122)]
+    retries = [each._replace(tried_since=at(-DAY)) for each in failures(200)]
+    (record,) = apply_attempt_outcomes(
+        None,
+        SubscriptionSnapshot(SUB),
+        new_events + retries,
+        now=at(200),
+        new_id=lambda _: uuid4(),
+        earlier=[MinuteOutcomeCounts(int(START.timestamp()), 0, delivered, 0)],
+    )
+    assert record.down_since == down_since
 
 
 def test_flapping_is_one_incident_with_a_bounded_history():

@@ -150,6 +150,17 @@ def test_a_stream_of_bad_events_delays_no_good_one_between_them(receivers):
         receivers.run(50, every=25)
 
 
+def test_bad_events_delay_no_good_one_after_a_burst_that_made_them_rare(receivers):
+    receivers.add()
+    receivers.answer(lambda request: UNAVAILABLE if request.type == "bad.one" else OK)
+    receivers.publish(1, "bad.one")
+    receivers.run(31, every=31)
+    receivers.publish(60)
+    receivers.run(2, every=2)
+    receivers.publish(3, "bad.one")
+    assert_that_later_events_are_not_deferred(receivers)
+
+
 def test_local_errors_do_not_use_up_the_three_day_retry_period(receivers):
     receivers.add()
     receivers.go_down(10)
