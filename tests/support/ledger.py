@@ -73,6 +73,7 @@ class Owed:
     changed_at: datetime
     attempts: int = 0
     queued_at: datetime | None = None
+    first_failed_at: datetime | None = None
     failed_at: datetime | None = None
     was_sent: bool = False
     was_replayed: bool = False
@@ -123,6 +124,13 @@ class Hold:
     until: datetime | None = None
 
 
+@dataclass
+class RetryableFailure:
+    at: datetime
+    is_first: bool  # of its event
+    is_of_bad_event: bool
+
+
 @dataclass(eq=False)
 class Outage:
     """The time in which an endpoint is down."""
@@ -150,8 +158,9 @@ class Endpoint:
     tests: dict[str, Owed] = field(default_factory=dict)
     failures: list[datetime] = field(default_factory=list)
     successes: list[datetime] = field(default_factory=list)
-    retryable: list[tuple[datetime, bool]] = field(default_factory=list)  # and if an event's first
+    retryable: list[RetryableFailure] = field(default_factory=list)
     outage: Outage | None = None
+    last_outage: Outage | None = None
     filter_failures: list[datetime] = field(default_factory=list)
     given_up: list[tuple[datetime, str, str]] = field(default_factory=list)  # when, how, by whom
     taken_back: list[tuple[datetime, str, datetime]] = field(default_factory=list)  # and when
@@ -187,6 +196,14 @@ class Endpoint:
     def has_only_failed_since(self, at):
         """Whether it has had no success and no resume since."""
         return all(each < at for each in [*self.successes[-1:], self.resumed_at] if each)
+
+    def is_bad_event(self, owed):
+        """Whether it had kept failing beside the last success, and no outage explains that."""
+        if owed.attempts == 1 or not self.successes:
+            return False
+        if self.last_outage and owed.first_failed_at >= self.last_outage.since - MINUTE:
+            return False
+        return self.successes[-1] - owed.first_failed_at >= 30 * SECOND
 
     def filters_out(self, event):
         return self.has_filter and event.total is not None and event.total <= 100
@@ -348,6 +365,7 @@ class Ledger:
                 outage.is_known = True
                 continue
             endpoint.outage = None
+            endpoint.last_outage = outage
             if outage.is_known and any(at > outage.since for at in endpoint.successes):
                 self._call_backlog(endpoint, outage)
 
@@ -496,10 +514,14 @@ class Ledger:
             self.stop(endpoint, "off" if endpoint.off_when_gone else "paused", "gone")
 
     def _see_retryable_failure(self, endpoint, owed):
-        endpoint.retryable.append((self.now, owed.attempts == 1))
-        run = [each for each in endpoint.retryable if endpoint.has_only_failed_since(each[0])]
-        is_wide = sum(is_first for _, is_first in run) >= 3 or len(run) >= 50
-        if is_wide and self.now - (since := run[0][0]) >= MINUTE:
+        failure = RetryableFailure(self.now, owed.attempts == 1, endpoint.is_bad_event(owed))
+        endpoint.retryable.append(failure)
+        run = [each for each in endpoint.retryable if endpoint.has_only_failed_since(each.at)]
+        is_wide = sum(each.is_first for each in run) >= 3 or len(run) >= 50
+        has_bad_events = any(each.is_of_bad_event for each in run)
+        is_in_doubt = has_bad_events and run[0].at - endpoint.successes[-1] <= 5 * MINUTE
+        down_after = 15 * MINUTE if is_in_doubt else MINUTE
+        if is_wide and self.now - (since := run[0].at) >= down_after:
             endpoint.outage = endpoint.outage or Outage(since)
 
     def see_last_requests(self, endpoint, since, read_end):
@@ -511,6 +533,7 @@ class Ledger:
 
     def _fail(self, endpoint, owed, state, at):
         insort(endpoint.failures, at)
+        owed.first_failed_at = owed.first_failed_at or at
         owed.failed_at = at
         self._move(owed, state)
 

@@ -16,7 +16,7 @@ import pytest
 
 from support import histories, judge, ledger
 from support.people import WEIGHTS, People
-from support.world import World
+from support.world import Receiver, World
 
 HISTORIES = int(os.environ.get("TEST_HISTORIES", "16"))
 FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
@@ -86,6 +86,32 @@ def test_long_outage_dead_letters_only_events_that_waited_three_days(new_world):
         world.judge.check_incident(shop, world.judge.incidents[shop][0], as_customer=False)
         states = [owed.state for owed in shop.owed.values()]
         assert states[:13] == ["dead"] * 5 + ["arrived"] * 8
+
+
+@pytest.mark.slow
+def test_endpoint_with_bad_events_is_down_only_after_15_minutes(new_world):
+    """Random histories rarely begin an outage just after a success beside bad events."""
+    rng = random.Random(0)
+    with new_world() as world:
+        people = People(world)
+        people.add_endpoint(0, "plain")
+        shop = people.slots[0]
+
+        def publish_and_wait(seconds):
+            people.publish(shop, rng, 12)
+            world.send()
+            world.pass_time(seconds)
+
+        world.receivers[shop] = Receiver("fails on totals over 250")
+        for _ in range(2):
+            publish_and_wait(35)
+        world.receivers[shop] = Receiver("answers 503")
+        for _ in range(4):
+            publish_and_wait(180)
+        assert all(owed.was_sent for owed in shop.owed.values())
+        for _ in range(3):
+            publish_and_wait(180)
+        assert not all(owed.was_sent for owed in shop.owed.values())
 
 
 @pytest.mark.parametrize("module", [ledger, judge])
