@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from flask import flash, g, request
+from flask import g, request
 from psycopg import Connection
 
 from fencepost.dashboard import idempotency
@@ -23,6 +23,7 @@ from fencepost.dashboard.db.pools import (
     refresh_fleet,
 )
 from fencepost.dashboard.runtime import process_services
+from fencepost.dashboard.ui.flashes import flash_warning
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NodeUnreachableError
 from fencepost.operations.context import Caller, OperationContext
@@ -130,12 +131,10 @@ class RequestContext(OperationContext):
         fleet.note_edit_pending_on_nodes(names)
         if request.blueprint != "api":
             where = f" on node {' and '.join(names)}" if self.may_see_node_names else ""
-            flash(
+            flash_warning(
                 f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
                 " sent as before.",
-                # Tag the message with its tenant: flashed messages are kept in a cookie that all of
-                # a browser's portal tabs share.
-                category=f"for {g.actor.tenant or ''}",
+                tenant=g.actor.tenant,
             )
 
 

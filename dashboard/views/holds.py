@@ -5,12 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Final
 
-from flask import Blueprint, Response, flash, request, url_for
+from flask import Blueprint, Response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.flashes import flash_warning
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
@@ -69,7 +70,7 @@ def start() -> BaseResponse:
         faults = {error.field: str(error)}
         return render_page_or_fragment("holds/new.html", status=422, faults=faults)
     if not effect.is_confirmed:
-        _warn(UNCONFIRMED_WARNING)
+        flash_warning(UNCONFIRMED_WARNING, tenant=None)
     return redirect_after_post(url_for(".index"))
 
 
@@ -102,9 +103,6 @@ def release(hold_id: str) -> BaseResponse:
     force = request.form.get("force") == "1"
     released = ops.holds.release_hold(ctx, parse_path_id(hold_id, "hold"), force=force)
     for name in released.unreachable_nodes:
-        _warn(f"Node {name} did not answer. It keeps the hold until it is back.")
+        warning = f"Node {name} did not answer. It keeps the hold until it is back."
+        flash_warning(warning, tenant=None)
     return redirect_after_post(url_for(".index"))
-
-
-def _warn(message: str) -> None:
-    flash(message, category="for ")  # for readers without a tenant

@@ -254,7 +254,7 @@ class Interfaces:
     def _post(self, client, path, form):
         answer = client.post(path, data=form, follow_redirects=True)
         assert answer.status_code < 300, (path, re.findall(r'class="fault".*', answer.text))
-        return 'data-testid="not-in-force"' in answer.text
+        return 'data-testid="flashed-warning"' in answer.text
 
     def _run(self, command, typed):
         return "not in force" in self._commands.run(*command.split(), stdin=typed).stderr
