@@ -284,7 +284,7 @@ workflows.shellcheck: needs.conda $(TOOLS)/actionlint
 format: setup $(NODE_PACKAGES) ## format Python, templates, CSS and JavaScript
 	$(BIN)/djlint --quiet --reformat --warn templates
 	$(PRETTIER) --write --log-level warn $(STATIC)
-	$(BIN)/ruff check --fix $(CODE)
+	$(BIN)/ruff check --fix-only $(CODE)
 	$(BIN)/ruff format $(CODE)
 
 docs: setup ## regenerate the reference, and migrations/schema
