@@ -35,9 +35,11 @@ def successes(*times, count=1):
     return [AttemptOutcome(SUB, at(each), count, None) for each in times]
 
 
-def play(outcomes, now, endpoint=SubscriptionSnapshot(SUB), current=None):  # noqa: B008 - immutable
+def play(outcomes, now, endpoint=SubscriptionSnapshot(SUB), current=None, earlier=()):  # noqa: B008 - immutable
     ordered = sorted(outcomes, key=lambda each: each.at)
-    return apply_attempt_outcomes(current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4())
+    return apply_attempt_outcomes(
+        current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4(), earlier=earlier
+    )
 
 
 def incidents(outcomes, now):
@@ -78,14 +80,8 @@ def test_an_incident_begins_with_its_own_first_failure():
 def test_bad_events_make_no_endpoint_down_that_has_a_recent_success(delivered, down_since):
     new_events = [each._replace(is_first=True) for each in failures(120, 121, 122)]
     retries = [each._replace(tried_since=at(-DAY)) for each in failures(200)]
-    (record,) = apply_attempt_outcomes(
-        None,
-        SubscriptionSnapshot(SUB),
-        new_events + retries,
-        now=at(200),
-        new_id=lambda _: uuid4(),
-        earlier=[MinuteOutcomeCounts(int(START.timestamp()), 0, delivered, 0)],
-    )
+    earlier = [MinuteOutcomeCounts(int(START.timestamp()), 0, delivered, 0)]
+    (record,) = play(new_events + retries, 200, earlier=earlier)
     assert record.down_since == down_since
 
 
