@@ -58,6 +58,7 @@ from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.defaults import edit_warnings
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.subscriptions.urls import url_warnings
@@ -137,7 +138,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
             {"id": added.id, "name": added.name, "tenant": added.tenant, label: secret}
         )
         print_to_stderr(f"Give the {label} to the receiver now.")
-    _warn_of_url(fields["url"])
+    _print_warnings(url_warnings(fields["url"]))
     _warn_certificate_expiry([added])
 
 
@@ -196,7 +197,8 @@ def edit(
         sub = ops.subscriptions.edit_subscription(
             db, old.id, fields, merge=merge, review=warn_of_bad_new_expressions
         )
-        json_object = _subscription_as_json(db, sub) if as_json else {}
+        warnings = edit_warnings(fields, sub.options)
+        json_object = _subscription_as_json(db, sub, *warnings) if as_json else {}
     if as_json:
         print_json(json_object)
     else:
@@ -205,7 +207,7 @@ def edit(
         print_to_stderr(
             "The receiver needs the new key: see `fencepost subscription reveal-secret`."
         )
-    _warn_of_url(fields.get("url"))
+    _print_warnings([*url_warnings(fields.get("url")), *warnings])
     _warn_certificate_expiry([sub])
 
 
@@ -300,8 +302,8 @@ def try_(
         print_to_stderr("No recent event has these types and this tenant.")
 
 
-def _warn_of_url(url: str | None) -> None:
-    for warning in url_warnings(url):
+def _print_warnings(warnings: Iterable[str]) -> None:
+    for warning in warnings:
         print_to_stderr(f"Warning: {warning}")
 
 
@@ -317,11 +319,13 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
             )
 
 
-def _subscription_as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
+def _subscription_as_json(
+    db: Session, sub: Subscription, *more_warnings: str
+) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
     diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     typos = unknown_event_type_warnings(db.conn, sub.event_types).values()
-    warnings = [*typos, *url_warnings(_unmasked_url(db, sub.id))]
+    warnings = [*typos, *url_warnings(_unmasked_url(db, sub.id)), *more_warnings]
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": warnings}
 
 
@@ -399,7 +403,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         public_keys = [key for key, _ in list_public_keys(db.conn, sub.id)]
         diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
-    _warn_of_url(url)
+    _print_warnings(url_warnings(url))
     json_object = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
         deliveries = {state.value: count for state, count in counts.items()}

@@ -353,7 +353,7 @@ class Subscription(TypedDict):
     warnings: NotRequired[
         Annotated[
             list[str],
-            Meta(description="unknown event types, or a placeholder in the URL; not in lists"),
+            Meta(description="likely mistakes, such as an unknown event type; not in lists"),
         ]
     ]
     paused_reason: str | None

@@ -65,6 +65,21 @@ def fill(
     return filled
 
 
+def edit_warnings(fields: Mapping[str, Any], saved: SubscriptionOptions) -> list[str]:
+    """Warn if an edit of ``fields`` kept a retry preset that a new subscription would not get.
+
+    Dropping it unasked would dead-letter events that have days of retries left.
+    """
+    keeps_preset = saved.retry_preset is not None and "retry_preset" not in fields
+    if not (fields.get("ordered") and keeps_preset):
+        return []
+    warning = (
+        f"The retry preset {saved.retry_preset} still applies, so one failing event can hold up"
+        " all later ones for days. Clear the preset to dead-letter such an event sooner."
+    )
+    return [warning]
+
+
 def keep_stored(
     fields: Mapping[str, Any], conventions: InstallationConventions, old: SubscriptionOptions
 ) -> tuple[dict[str, Any], InstallationConventions]:

@@ -1,4 +1,4 @@
-"""Every interface gives a subscription the same defaults, and warns of a placeholder in its URL."""
+"""Every interface gives a subscription the same defaults, and the same warnings."""
 
 import pytest
 
@@ -101,3 +101,38 @@ def test_only_a_name_in_brackets_is_a_placeholder():
         assert url_warnings(URL + path), path
     for path in ("", "/{}", '?q={"a":1}', "/{a1940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f}"):
         assert not url_warnings(URL + path), path
+
+
+@pytest.mark.slow
+def test_every_interface_warns_when_an_edit_sets_ordered_and_keeps_the_preset(
+    call, admin, post, environ, db_url
+):
+    fencepost = Commands(environ, db_url)
+    ids = {name: call("POST", name=name, url=URL)["id"] for name in ("api", "form", "cli", "json")}
+    edited = call("PATCH", f"/{ids['api']}", ordered=True)
+    (warning,) = edited["warnings"]
+    assert edited["retry_preset"] == "three-days"
+    page = post(admin, f"/subscriptions/{ids['form']}/update", ordered="1").location
+    for shown in (
+        admin.get(page).text,
+        fencepost.run("subscription", "edit", "cli", "--ordered").stderr,
+        fencepost.json("subscription", "edit", "json", "--ordered")["warnings"],
+    ):
+        assert warning in shown
+    assert warning not in admin.get(page).text
+    cleared = fencepost.json("subscription", "edit", "cli", "--clear", "retry-preset")
+    assert (cleared["retry_preset"], cleared["max_attempts"]) == (None, 5)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"ordered": False},
+        {"ordered": True, "retry_preset": "three-days"},
+        {"ordered": True, "retry_preset": None},
+        {"ordered": True, "max_attempts": 3},
+    ],
+)
+def test_an_edit_that_is_unordered_or_chooses_its_retries_has_no_warning(call, fields):
+    added = call("POST", name="a", url=URL)
+    assert call("PATCH", f"/{added['id']}", **fields)["warnings"] == []
