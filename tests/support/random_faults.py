@@ -93,9 +93,10 @@ class RandomFaults:
         self.check()
 
     def check(self) -> None:
-        """Raise the error that has ended the faults, such as a server that did not start again."""
+        """Raise if an error has ended the faults, such as a server that did not start again."""
         if self._failure is not None:
-            raise self._failure
+            # Callers would take a database error for an outage, and retry forever.
+            raise RuntimeError("a fault could not be caused or undone") from self._failure
 
     def _run(self) -> None:
         try:

@@ -25,6 +25,8 @@ SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
  WHERE backend_type = 'client backend' AND usename = current_user AND pid <> pg_backend_pid()
 """
 _HAS_RELAY = "SELECT count(*) > 0 FROM pg_stat_activity WHERE usename = 'outbox_relay'"
+# A patch holds for the whole process, so one pair's thread could undo another's.
+_PATCH_LOCK = threading.Lock()
 
 
 class ServerPair:
@@ -78,7 +80,7 @@ class ServerPair:
         options = ["--checkpoint=fast", "--write-recovery-conf", "--no-sync"]
         done = run_as_os_user([*command, *options], user.uid, user.gid)
         assert done.returncode == 0, done.stdout
-        with patch("fencepost.local.postgres._ensure_role_and_database"):  # it writes
+        with _PATCH_LOCK, patch("fencepost.local.postgres._ensure_role_and_database"):  # it writes
             self._other.start()
 
     def __enter__(self):
