@@ -196,7 +196,7 @@ def publish_in_transactions(python: str, args: argparse.Namespace) -> Figures:
 
 
 def run_lifetime(python: str, args: argparse.Namespace) -> Figures:
-    """Publish, deliver and expire, with one worker. The baseline must be 0.5.0 or later."""
+    """Publish, deliver and expire, with one worker."""
     plan = BenchmarkPlan(
         deliveries=args.deliveries,
         aged=AGED_DATABASE_EVENT_COUNT * args.aged,
@@ -213,11 +213,10 @@ def run_lifetime(python: str, args: argparse.Namespace) -> Figures:
 
 
 def relay(python: str, args: argparse.Namespace) -> Figures:
-    """Publish through a source, and verify the data. The baseline must be 0.5.0 or later."""
+    """Publish through a source, and verify the data."""
     plan = BenchmarkPlan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
     with temporary_database(plan, say=log, python=python) as db:
-        # 0.5.0 opens a connection for nearly every source, and the server has a limit.
-        runs, relayed = run_relay_benchmark(db, plan, source_count=20)
+        runs, relayed = run_relay_benchmark(db, plan)
         db.run_fencepost_cli("verify", "--all")
     return figures_of_runs(runs, "relay-") | {
         "wal_kb": relayed.wal_kb,

@@ -111,7 +111,7 @@ def send_missing_events(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = parse_path_id(incident_id, "incident")
     shown = read_shown()
-    to_resume = "resumes" in request.form if shown else None  # a page of 0.5.0 sends neither
+    to_resume = "resumes" in request.form if shown else None
     try:
         ops.incidents.send_missing_events(ctx, id_, shown, to_resume=to_resume)
     except MoreThanShownError:

@@ -36,10 +36,11 @@ _SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
 _SOURCE_PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("insert", "python")
 _RELAY_GOES_IDLE_AFTER_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
+_SOURCE_COUNT: Final = 100
 
 
 def run_relay_benchmark(
-    db: BenchmarkDatabase, plan: BenchmarkPlan, *, source_count: int = 100
+    db: BenchmarkDatabase, plan: BenchmarkPlan
 ) -> tuple[dict[str, PublishBenchmarkResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
     traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
@@ -74,7 +75,7 @@ def run_relay_benchmark(
                 )
             kept_rows_read = sources.count_kept_rows_read(db, plan, url, source)
             db.run_fencepost_cli("source", "remove", "bench", "--yes")
-            many = sources.measure_many_sources(db, plan, url, source_count)
+            many = sources.measure_many_sources(db, plan, url, _SOURCE_COUNT)
             producers = measure_publish_methods(app, plan.seconds, _SOURCE_PUBLISH_METHODS)
     return call_results, RelayResults(
         producers=producers,

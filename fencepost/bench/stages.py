@@ -43,7 +43,6 @@ _STAGE_BY_TABLE: Final = {
     "webhook_payloads": "fan-out",
     "webhook_references": "fan-out",
     "webhook_hashed_references": "fan-out",
-    "webhook_reference_hashes": "fan-out",  # its name in 0.5.0
     "webhook_deliveries": "fan-out",
     "webhook_delivery_attempts": "sending",
     "webhook_responses": "sending",

@@ -34,16 +34,10 @@ def show(*, as_json: bool) -> None:
 
 @compression_command.command("on", examples=("fencepost compression on",))
 def turn_on() -> None:
-    """Compress new payloads. After this, you cannot return to 0.5.0.
-
-    Refuses while a worker of 0.5.0 runs. Upgrade the dashboards first too, since those of 0.5.0
-    then report that they are not ready. Producers of every release go on.
-    """
+    """Compress new payloads. Stored ones stay as they are."""
     with open_session(role="owner") as db:
         set_compression(db, compress=True)
     click.echo("Compression is on. Producers follow within a minute.")
-    click.echo("Workers of 0.5.0 no longer start, and its dashboards report not ready.")
-    click.echo("Upgrade its commands too: their `keys list` calls compressed payloads damaged.")
 
 
 @compression_command.command("off", examples=("fencepost compression off",))
@@ -51,6 +45,4 @@ def turn_off() -> None:
     """Stop compressing new payloads. Stored ones stay as they are."""
     with open_session(role="owner") as db:
         set_compression(db, compress=False)
-        click.echo("Compression is off. Producers follow within a minute.")
-        if not compression.admits_old_programs(db.conn):
-            click.echo("Stored payloads stay as they are, so workers of 0.5.0 still do not start.")
+    click.echo("Compression is off. Producers follow within a minute.")

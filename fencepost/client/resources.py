@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Final, TypeAlias, Unpack
+from typing import Final, TypeAlias, Unpack
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -145,7 +145,7 @@ class Incidents(_ApiResourceBase):
     ) -> shapes.SentMissing:
         """Send all that the endpoint lacks, unless that is more than ``count`` events."""
         return self._api.post(
-            shapes.SentMissing, "incidents", incident_id, "send-missing", **_confirming(count)
+            shapes.SentMissing, "incidents", incident_id, "send-missing", count=count
         )
 
     def discard_missing(
@@ -153,16 +153,8 @@ class Incidents(_ApiResourceBase):
     ) -> shapes.DiscardedMissing:
         """Give up on what the endpoint lacks, unless that is more than ``count`` events."""
         return self._api.post(
-            shapes.DiscardedMissing,
-            "incidents",
-            incident_id,
-            "discard-missing",
-            **_confirming(count),
+            shapes.DiscardedMissing, "incidents", incident_id, "discard-missing", count=count
         )
-
-
-def _confirming(count: int | None) -> dict[str, Any]:
-    return {} if count is None else {"count": count}  # a server of 0.5.0 refuses the field
 
 
 class Mail(_ApiResourceBase):

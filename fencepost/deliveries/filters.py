@@ -628,7 +628,6 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "in the account as",
             "its place in its endpoint's account, such as held or erased",
             is_in_portal=True,
-            since="0107",
         ),
         FilterParameter(
             "worker",

@@ -16,8 +16,6 @@ EVERYTHING: Final = "*"
 MAX_TYPES: Final = 20
 MAX_STANDING: Final = 20
 FORGOTTEN_AFTER: Final = timedelta(hours=1)
-FIRST_REVISION: Final = "0111"
-"""Older workers ignore holds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +51,6 @@ class HoldEffect:
 
     hold: Hold
     in_flight: int
-    old_workers: Sequence[str]
     unreachable_nodes: Sequence[str]
     typos: Sequence[str]
     is_confirmed: bool = True
@@ -61,15 +58,12 @@ class HoldEffect:
     @property
     def in_force(self) -> bool:
         """Whether no worker anywhere can begin another attempt."""
-        return self.is_confirmed and not self.old_workers and not self.unreachable_nodes
+        return self.is_confirmed and not self.unreachable_nodes
 
     @property
     def warnings(self) -> list[str]:
         """A sentence for each way in which the hold may not do what was meant."""
         found = list(self.typos)
-        if self.old_workers:
-            names = ", ".join(self.old_workers)
-            found.append(f"These workers are too old to obey a hold, so stop them: {names}.")
         found += [
             f"Node {name} has not confirmed the hold, and may still be sending."
             for name in self.unreachable_nodes

@@ -25,12 +25,6 @@ def set_compression(ctx: OperationContext, *, compress: bool) -> None:
         nodes = _connect_to_every_node(ctx)
         for conn in nodes:
             check_schema_compatible(conn)
-        if compress:
-            compression.check_no_old_workers(*nodes)
-            # Moves and the relay take payloads to other nodes, so all are ready before one begins.
-            for conn in nodes:
-                with conn.transaction():
-                    compression.shut_out_old_programs(conn)
         compression.save_choice(owner, compress=compress)
         write_audit_entry(owner, actor=actor, action=action, target="-")
     for conn in nodes:

@@ -31,7 +31,6 @@ class _NodeReport(NamedTuple):
     node: Node | None
     has_hold: bool
     in_flight: int
-    old_workers: Sequence[str]
 
 
 def list_standing_holds(ctx: OperationContext) -> list[Hold]:
@@ -107,14 +106,12 @@ def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
             ctx.current_node,
             hold in holds.list_holds(conn),
             holds.count_in_flight(conn, hold),
-            holds.list_old_workers(conn),
         )
 
     reports = ctx.run_on_each_node(report)
     return HoldEffect(
         hold,
         in_flight=sum(each.in_flight for each in reports),
-        old_workers=[name for each in reports for name in each.old_workers],
         unreachable_nodes=_other_nodes(ctx, [each.node for each in reports if each.has_hold]),
         typos=list_typos(ctx, hold.event_types),
     )

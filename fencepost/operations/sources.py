@@ -27,10 +27,6 @@ from fencepost.text import escape_to_one_line
 
 _COUNT_TIMEOUT_SECONDS: Final = 3.0
 _INSPECTION_TIMEOUT_SECONDS: Final = 15.0
-_OLD_RELAY_WARNING: Final = (
-    "a relay of Fencepost 0.5.0 is connected to its database; if that reads this table, remove this"
-    " source now, or each will get a part of the rows"
-)
 
 
 class Inspection(NamedTuple):
@@ -71,12 +67,9 @@ def inspect_sources(
         relayed = [one.schema for one in known if one.address == address and one.name != spec.name]
         try:
             access = describe_access(table.inspect(with_all_roles=True))
-            warnings = [*table.check_usable(lambda: relayed)]
+            warnings = table.check_usable(lambda: relayed)
         except SourceError as error:
             return Inspection(str(error))
-        is_ours = any(one.address == address and one.read_at for one in known)
-        if not is_ours and readers.look(table, lingers=False).has_old_relay:
-            warnings.append(_OLD_RELAY_WARNING)
         return Inspection(warnings=warnings, access=access)
 
     paused = {source.name for source in known if source.paused_at}

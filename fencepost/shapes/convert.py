@@ -237,7 +237,7 @@ def changed_hold_json(hold: Hold, unreachable_nodes: Sequence[str]) -> shapes.Ch
 def started_hold_json(effect: HoldEffect) -> shapes.StartedHold:
     """Convert a hold, with what may still be sent."""
     hold = json_from_attributes(shapes.Hold, effect.hold)
-    return json_from_attributes(shapes.StartedHold, effect, **hold)
+    return json_from_attributes(shapes.StartedHold, effect, old_workers=[], **hold)
 
 
 def subscription_json(

@@ -73,5 +73,7 @@ class StartedHold(ChangedHold):
 
     in_force: Annotated[bool, Meta(description="whether no worker can begin another attempt")]
     in_flight: Annotated[int, Meta(description="requests that had begun, and have not ended")]
-    old_workers: Annotated[list[str], Meta(description="running workers too old to obey it")]
+    old_workers: Annotated[
+        list[str], Meta(description="always empty, since every worker obeys holds")
+    ]
     warnings: Annotated[list[str], Meta(description="why it is not in force, and likely typos")]

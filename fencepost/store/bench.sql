@@ -121,12 +121,8 @@ INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
 SELECT gen_random_uuid(), id, tenant FROM old, generate_series(1, 2);
 
 -- name: arrange_ref_buckets
--- Close the full bucket of reference hashes, as a worker would have done. 0.5.0 has no buckets.
-DO $$ BEGIN
-    IF to_regproc('webhook_arrange_buckets') IS NOT NULL THEN
-        PERFORM webhook_arrange_buckets();
-    END IF;
-END $$;
+-- Close the full bucket of reference hashes, as a worker would have done.
+SELECT webhook_arrange_buckets();
 
 -- name: vacuum_old_events
 VACUUM (ANALYZE) {tables};

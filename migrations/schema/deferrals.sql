@@ -107,23 +107,3 @@ CREATE FUNCTION fencepost_deferral_limit(reason text) RETURNS interval
     AS $$ SELECT CASE reason WHEN 'endpoint' THEN interval '72 hours' WHEN 'hold' THEN interval '24000 hours' END $$;
 REVOKE ALL ON FUNCTION fencepost_deferral_limit(reason text) FROM PUBLIC;
 GRANT ALL ON FUNCTION fencepost_deferral_limit(reason text) TO fencepost_worker;
-
-
--- Ends deferrals while only workers of 0.5.0 run, which send no probes.
-CREATE FUNCTION webhook_end_orphaned_deferrals() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    IF (SELECT w.newest FROM webhook_worker_revisions() w) < '0111' THEN
-        UPDATE webhook_deliveries d SET next_attempt_at = d.deferred_from
-         WHERE d.id = ANY (ARRAY(
-               SELECT d.id FROM webhook_deliveries d
-                WHERE d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
-                  AND NOT fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
-                ORDER BY d.deferred_for, d.subscription_id
-                LIMIT 2000 FOR NO KEY UPDATE SKIP LOCKED));
-    END IF;
-    RETURN NULL;
-END $$;
-REVOKE ALL ON FUNCTION webhook_end_orphaned_deferrals() FROM PUBLIC;

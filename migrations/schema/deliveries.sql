@@ -378,7 +378,6 @@ CREATE TABLE webhook_workers (
 ALTER TABLE ONLY webhook_workers
     ADD CONSTRAINT webhook_workers_pkey PRIMARY KEY (worker_id);
 CREATE TRIGGER webhook_workers_admit BEFORE INSERT ON webhook_workers FOR EACH ROW EXECUTE FUNCTION webhook_admit_worker();
-CREATE TRIGGER webhook_workers_orphans AFTER UPDATE OF beat_at ON webhook_workers FOR EACH ROW WHEN ((new.revision < '0111'::text)) EXECUTE FUNCTION webhook_end_orphaned_deferrals();
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_workers TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_workers TO fencepost_dashboard;
 GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead, failing_jobs)

@@ -60,7 +60,6 @@ CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree 
 CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
 CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
-CREATE TRIGGER webhook_incidents_end BEFORE INSERT OR UPDATE OF closed_at ON webhook_incidents FOR EACH ROW WHEN (((new.closed_at IS NOT NULL) AND (new.ended_by IS NULL))) EXECUTE FUNCTION webhook_guess_incident_end();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
 GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, before_streak, down_since, probed_at, probe_id, probes)
@@ -174,27 +173,6 @@ CREATE VIEW public_fencepost_tenant.webhook_incident_steps AS
            FROM public_fencepost_tenant.webhook_incidents i
           WHERE (i.id = s.incident_id));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incident_steps TO fencepost_tenant;
-
-
--- Sets ended_by for workers of 0.5.0, and keeps them from settling the incident of an endpoint that is off.
-CREATE FUNCTION webhook_guess_incident_end() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-DECLARE
-    s CONSTANT webhook_subscriptions := (SELECT s FROM webhook_subscriptions s WHERE s.id = NEW.subscription_id);
-BEGIN
-    NEW.ended_by := CASE WHEN NEW.recovered_at IS NOT NULL THEN 'recovered'
-                         WHEN s.removed_at <= NEW.closed_at THEN 'removed'
-                         WHEN NEW.tenant IS NULL AND s.tenant_since <= NEW.closed_at AND s.tenant <> '*' THEN 'reassigned'
-                         ELSE 'off' END;
-    IF NEW.ended_by = 'off' AND s.off_at = NEW.closed_at AND s.removed_at IS NULL THEN
-        NEW.settled_at := NULL;
-        NEW.paused_at := s.off_at;
-    END IF;
-    RETURN NEW;
-END $$;
-REVOKE ALL ON FUNCTION webhook_guess_incident_end() FROM PUBLIC;
 
 
 -- The ways by which requests leave, and whether each works. fencepost/health/routes.py describes the columns.
@@ -545,46 +523,3 @@ CREATE TABLE webhook_notices (
 ALTER TABLE ONLY webhook_notices
     ADD CONSTRAINT webhook_notices_pkey PRIMARY KEY (subscription_id, kind);
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_notices TO fencepost_worker;
-
-
--- Empty. Programs of 0.5.0 delete from it when they resume a subscription or a tenant.
-CREATE TABLE webhook_failing_subscriptions (
-    subscription_id uuid NOT NULL,
-    since timestamp with time zone NOT NULL
-);
-ALTER TABLE ONLY webhook_failing_subscriptions
-    ADD CONSTRAINT webhook_failing_subscriptions_pkey PRIMARY KEY (subscription_id);
-ALTER TABLE ONLY webhook_failing_subscriptions
-    ADD CONSTRAINT webhook_failing_subscriptions_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_worker;
-GRANT SELECT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_dashboard;
-GRANT UPDATE (since)
-    ON TABLE webhook_failing_subscriptions TO fencepost_worker;
-
--- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_failing_subscriptions AS
- SELECT subscription_id,
-    GREATEST(since, ( SELECT s.tenant_since
-           FROM public_fencepost_tenant.webhook_subscriptions s
-          WHERE (s.id = webhook_failing_subscriptions.subscription_id))) AS since
-   FROM webhook_failing_subscriptions
-  WHERE (subscription_id IN ( SELECT webhook_subscriptions.id
-           FROM public_fencepost_tenant.webhook_subscriptions));
-GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_failing_subscriptions TO fencepost_tenant;
-
-
--- Empty. Workers of 0.5.0 look in it for notices to mail.
-CREATE TABLE webhook_news (
-    subscription_id uuid NOT NULL,
-    topic text NOT NULL,
-    tenant text NOT NULL COLLATE pg_catalog."C",
-    reason text NOT NULL,
-    told text,
-    since timestamp with time zone NOT NULL,
-    noted_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
-);
-ALTER TABLE ONLY webhook_news
-    ADD CONSTRAINT webhook_news_pkey PRIMARY KEY (subscription_id, topic);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_news TO fencepost_worker;
-GRANT UPDATE (reason, told, since, noted_at)
-    ON TABLE webhook_news TO fencepost_worker;

@@ -217,13 +217,6 @@ GRANT ALL ON FUNCTION webhook_expire_events(keep interval, most integer, OUT eve
 
 
 -- Deletes a batch of old trails whose deliveries are gone. Returns the pass's position, or NULL at its end.
-CREATE FUNCTION webhook_expire_trail(keep interval) RETURNS text
-    LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    RETURN webhook_expire_trail(keep, 5000);
-END $$;
 CREATE FUNCTION webhook_expire_trail(keep interval, most integer) RETURNS text
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -291,7 +284,5 @@ BEGIN
     UPDATE webhook_retention r SET last_trail_id = next_id, trail_kept_rows = r.trail_kept_rows + kept;
     RETURN next_id;
 END $$;
-REVOKE ALL ON FUNCTION webhook_expire_trail(keep interval) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_expire_trail(keep interval) TO fencepost_worker;
 REVOKE ALL ON FUNCTION webhook_expire_trail(keep interval, most integer) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_expire_trail(keep interval, most integer) TO fencepost_worker;

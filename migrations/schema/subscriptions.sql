@@ -101,7 +101,6 @@ CREATE INDEX webhook_subscriptions_retyped ON webhook_subscriptions USING btree 
 CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree (id) WHERE ((COALESCE(tenant, '*'::text) = '*'::text) OR (tenant_since IS NOT NULL));
 CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
 CREATE TRIGGER webhook_subscriptions_bodies BEFORE INSERT OR UPDATE OF transform ON webhook_subscriptions FOR EACH ROW WHEN ((new.transform IS NOT NULL)) EXECUTE FUNCTION webhook_keep_bodies();
-CREATE TRIGGER webhook_subscriptions_cause BEFORE UPDATE OF state, off_at ON webhook_subscriptions FOR EACH ROW WHEN (((new.state = 'paused'::text) AND (NOT (new.stop_cause IS DISTINCT FROM old.stop_cause)) AND ((new.state IS DISTINCT FROM old.state) OR (new.off_at IS DISTINCT FROM old.off_at)))) EXECUTE FUNCTION webhook_guess_stop_cause();
 CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
 CREATE TRIGGER webhook_subscriptions_off BEFORE UPDATE OF state, off_at, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_off();
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (CURRENT_USER = 'fencepost_tenant'::name))) EXECUTE FUNCTION webhook_refuse_redirect();
@@ -284,23 +283,6 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_keep_off_periods() FROM PUBLIC;
-
-
--- Sets stop_cause for programs of 0.5.0, which store only a reason.
-CREATE FUNCTION webhook_guess_stop_cause() RETURNS trigger
-    LANGUAGE plpgsql
-    AS $$
-BEGIN
-    NEW.stop_cause := CASE
-        WHEN current_user = 'fencepost_tenant' THEN 'customer'
-        WHEN NEW.paused_at = NEW.created_at THEN 'configuration'
-        WHEN current_user = 'fencepost_dashboard' THEN 'operator'
-        WHEN NEW.paused_reason = 'the endpoint answered 410 Gone' THEN 'gone'
-        WHEN starts_with(NEW.paused_reason, 'failing without one success since ') THEN 'failing'
-        ELSE 'operator' END;
-    RETURN NEW;
-END $$;
-REVOKE ALL ON FUNCTION webhook_guess_stop_cause() FROM PUBLIC;
 
 
 -- Turns a subscription's event types into LIKE patterns.

@@ -350,7 +350,7 @@ def test_summary_counts_events_missed_while_off_after_erasure_and_removal(api, r
     assert api.get(url)["summary"] == "acme/erp was removed; 20 events never arrived"
 
 
-def test_incident_settled_too_early_by_0_5_0_is_reopened(api, records, off_on_410):
+def test_incident_settled_too_early_is_reopened(api, records, off_on_410):
     url = leave_20_passed_by(api, records, off_on_410)
     records.conn.execute("UPDATE webhook_incidents SET settled_at = fencepost_now()")
     assert api.get(url)["account"]["missing"] == 20
@@ -657,21 +657,12 @@ def test_a_tenants_resume_closes_no_alert(api, records, sub):
     assert list(list_changes(740, 4000, 4020)) == []
 
 
-def test_success_tracked_by_0_5_0_marks_the_incident_recovered(api, records, off_on_410):
-    url = answer_410(records, off_on_410)
-    api.post(f"/subscriptions/{off_on_410}/resume")
-    records.send(records.deliveries(off_on_410)[0], 200)
-    records.conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
-    review(records, 100)
-    assert api.get(url)["stage"] == "recovered"
-
-
 def test_incident_opened_by_0_5_0_inherits_events_missed_while_off(api, records, off_on_410):
     first = answer_410(records, off_on_410)
     publish(records, 20)
     api.post(f"/subscriptions/{off_on_410}/resume")
-    with patch.object(tracking, "_reopen_after_off"):
-        second = answer_410(records, off_on_410)
+    records.conn.execute("UPDATE webhook_incidents SET settled_at = closed_at")  # as upgraded
+    second = answer_410(records, off_on_410)
     review(records, 100)
     assert api.get(first)["stage"] == "settled"
     api.post(f"{second}/send-missing", json={"count": 22})
@@ -831,21 +822,6 @@ def test_settling_waits_for_transactions_that_published_while_off(
         getattr(application, end)()
     review(records, 4000)
     assert api.get(url)["stage"] == stage
-
-
-def test_backfill_of_a_private_type_gets_409_while_a_0_5_0_worker_runs(api, records, off_on_410):
-    api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
-    url = answer_410(records, off_on_410)
-    publish(records, 20)
-    api.patch("/tenants/acme", json={"features": ["pro"]})
-    publish(records, 2)
-    records.beat()
-    records.conn.execute("UPDATE webhook_workers SET revision = '0103'")
-    api.post(f"{url}/send-missing", status=409)
-    assert deliver_all(records) == 1
-    records.conn.execute("DELETE FROM webhook_workers")
-    api.post(f"{url}/send-missing")
-    assert deliver_all(records) == 2
 
 
 def test_send_missing_without_a_worker_leaves_an_ordered_endpoint_paused(api, operator, records):

@@ -13,29 +13,22 @@ from fencepost.store.publishing import compression
 from support.commands import Commands, findings
 from support.payloads import invoice, is_compressed
 from support.postgres import pooling
-from support.programs import as_if_upgraded
+
+FORGET_CHOICE = "UPDATE webhook_publish_settings SET compress = NULL"
 
 
-def states(fleet):
-    """Return each node's choice, and whether it admits old programs."""
-    conns = [node.records.conn for node in fleet]
-    return {(compression.read_choice(c), compression.admits_old_programs(c)) for c in conns}
+def choices(fleet):
+    return {compression.read_choice(node.records.conn) for node in fleet}
 
 
 def test_compression_switches_on_all_nodes_and_survives_a_tenant_move(servers, environ, keyring):
-    as_if_upgraded(servers.start("a").url)
+    servers.start("a").rows(FORGET_CHOICE)
     fleet = servers.join("b")
     commands = Commands(environ, fleet.a.url)
-    for node in fleet:
-        node.records.beat(f"old-{node.name}")
-        node.rows("UPDATE webhook_workers SET revision = '0103', beat_at = now() + '1 hour'")
-    assert "payloads: old-a, old-b." in commands.run("compression", "on", status=1).stderr
-    assert states(fleet) == {(None, True)}
+    assert choices(fleet) == {None}
 
-    for node in fleet:
-        node.rows("DELETE FROM webhook_workers")
     Commands(environ, fleet.b.url).run("compression", "on")
-    assert states(fleet) == {(True, False)}
+    assert choices(fleet) == {True}
     fleet.tenant("acme", "a")
     with (conn := fleet.a.records.conn).transaction():
         id_ = publish(conn, "a.b", invoice(), tenant="acme", producer=Producer(keyring))
@@ -44,11 +37,11 @@ def test_compression_switches_on_all_nodes_and_survives_a_tenant_move(servers, e
     assert is_compressed(fleet.b.records.conn, id_)
     assert read_decrypted_payload(fleet.b.records.conn, keyring, id_) == invoice()
 
-    as_if_upgraded(fleet.b.url)
+    fleet.b.rows(FORGET_CHOICE)
     assert "on for only one" in "".join(findings(commands))
     commands.run("compression", "off")
     fleet.join("b")
-    assert states(fleet) == {(False, False)}
+    assert choices(fleet) == {False}
 
     fleet.b.crash()
     assert "node b" in commands.run("compression", "on", status=1).stderr
@@ -69,6 +62,6 @@ def test_suggested_sql_for_a_pooled_node_works_and_spares_the_migrator(servers, 
             each.rows(advice)
         url = owner.url.replace("//fencepost@", "//webhooks_admin@")
         Commands(environ, url).run("compression", "off")
-    assert states(servers) == {(False, False)}
+    assert choices(servers) == {False}
     with psycopg.connect(node.url) as conn:
         assert conn.execute("SELECT current_user").fetchone() == ("fencepost",)

@@ -26,7 +26,7 @@ from support.commands import Commands
 from support.dashboard import Api
 from support.ports import free_port
 from support.postgres import rows_read
-from support.programs import PREVIOUS, Program, Running, as_if_upgraded, migrate_as, of_release
+from support.programs import PREVIOUS, Program, Running, migrate_as, of_release
 from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -204,7 +204,6 @@ def test_a_worker_of_the_release_before_obeys_an_embargo(shared, api, tenant, en
         held = api.subscribe(tenant=tenant, name="held", url=f"{receiver.url}/held")["id"]
         api.subscribe(tenant=tenant, name="free", url=f"{receiver.url}/free")
         shared.catch_up()
-        as_if_upgraded(shared.b.url)
         old = of_release(PREVIOUS, environ(shared.b.url))
         with shared.stalled(), Program(old, tmp_path / "log", name="old"):
             assert not is_announced(api, "POST", f"/subscriptions/{held}/pause")

@@ -17,7 +17,7 @@ from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
-from support.programs import PREVIOUS, Program, as_if_upgraded, of_release
+from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -232,7 +232,6 @@ def test_a_worker_of_the_release_before_runs_on_a_node(fleet, environ, tmp_path)
         fleet.catch_up()
         fleet.b.publish()
         fleet.b.publish()
-        as_if_upgraded(fleet.b.url)
         old = of_release(PREVIOUS, environ(fleet.b.url))
         with Program(old, tmp_path / "worker.log", name="old"):
             eventually(lambda: fleet.a.value("SELECT state FROM webhook_subscriptions") == "paused")

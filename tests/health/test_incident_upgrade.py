@@ -112,9 +112,8 @@ def test_failures_under_0_4_0_become_incidents_without_repeated_notices(
         assert told(db, keyring) == [("gone", "gone"), ("late", "failing")]
 
 
-@pytest.mark.parametrize("is_migrated_first", [False, True])
 def test_stop_by_a_410_under_0_5_0_is_kept_and_notified_once(
-    is_migrated_first, empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
+    empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
 ):
     allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
     before = allowed | of_release("0.5.0", allowed)
@@ -128,13 +127,13 @@ def test_stop_by_a_410_under_0_5_0_is_kept_and_notified_once(
             ]
             for each, is_off in (("off", True), ("paused", False))
         )
-        if is_migrated_first:
-            migrate(empty_db_url)
         db.execute(publish)
-        with Program(before, tmp_path / "old.log", name="old"):
+        with Program(before, tmp_path / "old.log", name="old") as old:
             eventually(lambda: len(told(db, keyring)) == 2)
             db.execute(publish)
             eventually(lambda: not db.execute("SELECT FROM webhook_outboxes").rowcount)
+            old.send(signal.SIGTERM)
+            assert old.wait() == 0
         migrate(empty_db_url)
         with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
             for seconds in (0, 700, 1400):
@@ -167,8 +166,10 @@ def test_notice_sent_by_0_4_0_for_a_0_5_0_incident_is_not_repeated(
     with Receiver(503) as down:
         subscribe(old_db, endpoint_keyring, down.url, tenant="acme", max_attempts=10)
         old_db.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
-        with Program(of_release("0.5.0", allowed), tmp_path / "old.log", name="old"):
+        with Program(of_release("0.5.0", allowed), tmp_path / "old.log", name="old") as old:
             eventually(lambda: old_db.execute("SELECT FROM webhook_open_incidents").rowcount)
+            old.send(signal.SIGTERM)
+            assert old.wait() == 0
     old_db.execute(
         "INSERT INTO webhook_notices SELECT subscription_id, 'failing', began_at"
         " FROM webhook_incidents"
@@ -221,4 +222,3 @@ def test_notices_not_yet_mailed_by_0_4_0_are_queued(
             ("Your webhook endpoint d has a client certificate that expires soon", False),
         ]
         assert message.items[0]["text"] == "It began at 2030-01-02 03:04 UTC."
-    assert old_db.execute("SELECT FROM webhook_news").rowcount == 0

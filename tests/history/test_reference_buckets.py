@@ -19,7 +19,7 @@ from fencepost.worker.references import MERGE_PAUSE_SECONDS, POLL_SECONDS, Arran
 from support.dashboard import start, stop
 from support.factories import make_subscription
 from support.ports import free_port
-from support.programs import PREVIOUS, Program, as_if_upgraded, migrate_as, of_release
+from support.programs import PREVIOUS, Program, migrate_as, of_release
 from support.transitions import acting_as
 from support.waiting import eventually
 
@@ -176,7 +176,6 @@ def test_the_hashes_of_0_5_0_are_kept(fresh_database, environ, tmp_path):
 def test_previous_release_finds_references_in_merged_buckets(
     records, db_url, environ, keyring, tmp_path
 ):
-    as_if_upgraded(db_url)
     conn = records.conn
     ids = {str(send(conn, keyring))}
     for bucket in (1, 321):

@@ -231,7 +231,7 @@ def test_a_lag_shows_before_any_batch_has_succeeded(db):
     pass_time(db, 40 * 86400)
     assert list(check_retention(db, 30))
     assert not list(check_retention(db, 90))
-    db.execute("UPDATE webhook_retention SET due_at = fencepost_now()")  # as 0.5.0's passes do
+    db.execute("UPDATE webhook_retention SET due_at = fencepost_now()")
     assert not list(check_retention(db, 30))
 
 

@@ -25,8 +25,11 @@ Fresh = Callable[..., AbstractContextManager[str]]
 
 LATER = sorted(resource_path("migrations").glob("versions/*.py"))[1:]
 """Revisions that may run while the database is in use: all but the first."""
-DROPPED_OVERLOAD = "webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid)"
-"""It raised an error for every call, and made valid calls ambiguous."""
+DROPPED_OVERLOADS = (
+    "webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid)",
+    "webhook_expire_trail(interval)",
+)
+"""The first raised an error for every call. Only workers before 0.6.0 called the second."""
 USED: dict[str, LiteralString] = {
     "columns": """
         SELECT table_name, column_name, data_type FROM information_schema.columns
@@ -36,7 +39,8 @@ USED: dict[str, LiteralString] = {
                pg_get_function_result(p.oid), p.proargnames[p.pronargs + 1:]::text
           FROM pg_proc p, generate_series(p.pronargs - p.pronargdefaults, p.pronargs::int) AS n
          WHERE p.pronamespace = 'public'::regnamespace
-           AND p.oid IS DISTINCT FROM to_regprocedure('{DROPPED_OVERLOAD}')
+           AND NOT EXISTS (SELECT FROM unnest(ARRAY{list(DROPPED_OVERLOADS)}) AS dropped
+                            WHERE to_regprocedure(dropped) = p.oid)
            AND p.prorettype <> 'trigger'::regtype -- which no program can call""",
     "rights": """
         SELECT table_name, column_name, grantee, privilege_type
@@ -52,9 +56,12 @@ DROPPED = {
 }
 """Columns that neither a producer nor the release before uses."""
 DROPPED_OBJECTS = {
+    "fencepost_take_in_one",
     "webhook_attach_partition",
     "webhook_ensure_partitions",
+    "webhook_failing_subscriptions",
     "webhook_fan_out_and_lease",
+    "webhook_news",
     "webhook_recoveries",
 }
 """Tables and functions that neither a producer nor the previous release uses."""

@@ -22,7 +22,7 @@ from fencepost.store.statistics import dead_groups
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
 from support.ports import free_port
-from support.programs import PREVIOUS, Program, as_if_upgraded, of_release
+from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver
 from support.sending import Sending
 from support.transitions import roll, settle, track
@@ -53,7 +53,6 @@ def failed(records, settings, db_url, endpoint_keyring):
 @pytest.fixture
 def dashboard(environ, db_url, records, tmp_path):
     """Start the dashboard of a release, and return an admin's session with it."""
-    as_if_upgraded(db_url)
     started, cookie, token = [], records.user("root", "admin"), records.token("admin")
 
     def run(release=None):

@@ -14,39 +14,11 @@ def change_subscription(db, assignments, returning):
     return db.execute(query).fetchone()[0]
 
 
-def test_a_stated_stop_cause_survives_an_edit_and_a_resume(db):
-    make_subscription(db)
-    for change in (
-        f"{PAUSE}, stop_cause = 'customer'",
-        "state = state",
-        "state = 'active', paused_at = NULL, paused_reason = NULL",
-    ):
-        assert change_subscription(db, change, "stop_cause") == "customer"
-
-
 def test_editing_the_types_of_a_subscription_that_is_off_begins_a_new_period(db):
     make_subscription(db)
     assert len(change_subscription(db, f"{PAUSE}, off_at = now()", "off_periods")) == 1
     before, after = change_subscription(db, "event_types = '{a.b}'", "off_periods")
     assert (after["since"], after["event_types"]) == (before["until"], ["a.b"])
-
-
-@pytest.mark.parametrize(
-    ("closed_at", "stated", "stored"),
-    [(None, None, None), ("now", None, "off"), ("now", "removed", "removed")],
-)
-def test_ended_by_is_inferred_only_when_an_incident_closes_without_it(
-    db, closed_at, stated, stored
-):
-    found = db.execute(
-        "INSERT INTO webhook_incidents (id, subscription_id, health, cause, began_at,"
-        " first_failure_id, first_failure_seq, last_failure_id, last_failure_seq, last_failure_at,"
-        " oldest_delivery_id, closed_at, ended_by)"
-        " VALUES (%(id)s, %(id)s, 'failing', 'dns', now(), %(id)s, 1, %(id)s, 1, now(), %(id)s,"
-        " %(closed_at)s, %(stated)s) RETURNING ended_by",
-        {"id": make_subscription(db), "closed_at": closed_at, "stated": stated},
-    )
-    assert found.fetchone() == (stored,)
 
 
 @pytest.mark.parametrize(

@@ -1019,13 +1019,6 @@ FAULTS: Final = [
         ("tests/encryption/test_compressed_blobs.py",),
     ),
     Fault(
-        "compression lets old workers start",
-        "fencepost/store/publishing/compression.sql",
-        "greatest(serves_from",
-        "least(serves_from",
-        ("tests/cli/test_compression_switch.py",),
-    ),
-    Fault(
         "a search misses the first merged bucket",
         "migrations/sql/0121_reference_buckets.sql",
         "fencepost_merged_bucket(b.newest), -1)",

@@ -153,12 +153,9 @@ _TENANTS: Final = (
 _CONDITIONS: Final = ("tests/migrations/test_trigger_conditions.py",)
 _TESTS_BY_TRIGGER: Final = {
     "webhook_discards_rule": _CONDITIONS,
-    "webhook_incidents_end": _CONDITIONS,
-    "webhook_subscriptions_cause": _CONDITIONS,
     "webhook_subscriptions_was_off": _CONDITIONS,
     "webhook_event_types_access": ("tests/dashboard/test_missing_events.py",),
     "webhook_tenants_features": ("tests/dashboard/test_missing_events.py",),
-    "webhook_workers_orphans": ("tests/worker/outages/test_down_endpoints.py",),
     "webhook_subscriptions_tenant": _TENANTS,
     "webhook_subscriptions_removed_tenant": _TENANTS,
     "webhook_subscriptions_redirect": ("tests/dashboard/api/test_tenant_routes.py",),

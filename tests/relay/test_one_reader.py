@@ -136,18 +136,6 @@ def test_second_reader_that_started_during_a_deploy_is_paused(app, ours, staging
     assert staging.source().is_up
 
 
-def test_original_reader_keeps_the_table_when_another_upgrades_first(app, ours, staging, environ):
-    ours.add(app.url)
-    ours.conn.execute("UPDATE webhook_sources SET read_at = now()")
-    with psycopg.connect(app.url, application_name="fencepost relay"):
-        added = Commands(environ, staging.url).run("source", "add", "billing", app.url)
-    assert "a relay of Fencepost 0.5.0" in added.stderr
-    staging.drain(second := staging.relay())
-    ours.drain(first := ours.relay())
-    beat(staging, second)
-    assert (first.is_lost, second.is_lost) == (False, True)
-
-
 def test_a_worker_that_slept_for_a_day_does_not_oust_its_replacement(app, ours, staging):
     staging.add(app.url)
     staging.drain(laptop := staging.relay())

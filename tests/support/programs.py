@@ -20,7 +20,6 @@ from typing import Any, Final, Self
 import psutil
 from psycopg import Connection
 
-from fencepost.store.connections import connect
 from support import receiver
 from support.receiver import Received
 from support.waiting import eventually
@@ -194,10 +193,3 @@ def command_as(environ: Mapping[str, str], log: Path, *arguments: str) -> None:
     """Run a command of the release that ``environ`` selects."""
     with Running([sys.executable, "-P", "-m", "fencepost", *arguments], environ, log) as program:
         assert program.wait() == 0
-
-
-def as_if_upgraded(url: str) -> None:
-    """Reset compression as in an upgraded database, so that the previous release can run."""
-    with connect(url, role="owner") as conn:
-        conn.execute("UPDATE webhook_publish_settings SET compress = NULL")
-        conn.execute("UPDATE fencepost_schema_version SET serves_from = DEFAULT")

@@ -22,16 +22,15 @@ from fencepost.settings import Settings
 from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending.holds import list_holds, list_old_workers
+from fencepost.store.sending.holds import list_holds
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_timestamp
 
 
 def check_holds(conn: Connection[Any]) -> Iterator[DoctorFinding]:
-    """Report each standing hold, and the workers that ignore it."""
-    standing = list_holds(conn)
-    for hold in standing:
+    """Report each standing hold."""
+    for hold in list_holds(conn):
         now = read_database_time(conn)
         age = now - hold.started_at
         report = problem if hold.is_forgotten(now) else warning
@@ -41,9 +40,6 @@ def check_holds(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             f" {format_duration(age.total_seconds() * 1000)}, by {hold.started_by}: {hold.reason}",
             f"fencepost hold release {hold.id}",
         )
-    if standing and (workers := list_old_workers(conn)):
-        message = f"these workers are too old to obey it: {', '.join(workers)}"
-        yield problem("hold", message, "stop or upgrade them")
 
 
 def check_rows_database_refused(conn: Connection[Any]) -> Iterator[DoctorFinding]:

@@ -95,7 +95,7 @@ def check_compression_chosen(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         yield warning(
             "compression",
             "payloads are stored uncompressed, which takes more disk and WAL",
-            "once you will not return to 0.5.0, run: fencepost compression on (or off, to decline)",
+            "run: fencepost compression on (or off, to decline)",
         )
 
 

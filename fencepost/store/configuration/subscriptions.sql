@@ -134,12 +134,10 @@ CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN
 -- name: stop_subscription
 -- Pause a subscription, or turn it off.
 -- While off_at is set, a trigger makes it match no event.
--- Workers of 0.5.0 send no alert or notice for a pause whose paused_at equals the subscription's created_at.
 UPDATE webhook_subscriptions s
    SET state = 'paused', stop_cause = %(cause)s, paused_reason = %(reason)s,
        off_at = CASE WHEN %(target)s = 'off' THEN fencepost_now() END,
-       paused_at = CASE WHEN %(cause)s = 'configuration' THEN created_at ELSE fencepost_now() END,
-       updated_at = fencepost_now()
+       paused_at = fencepost_now(), updated_at = fencepost_now()
  WHERE id = %(id)s
    AND {state} = ANY (%(sources)s)                     -- guard: stopped once; the first reason stays
 RETURNING {columns}

@@ -337,8 +337,6 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
             " or set that at your provider, and restart it"
         )
     _check_login_privileges(new.owner_url, owner, node)
-    if not compression.admits_old_programs(owner):
-        compression.check_no_old_workers(node)
     if fleet and new.owner_name not in {None, fleet.owner.name}:
         raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
     first_owner_name = new.owner_name or DEFAULT_OWNER_NODE_NAME
@@ -456,7 +454,7 @@ def _start_replication(
         if not is_member:
             node.execute(_SQL.clear_late_subscriptions)
         node.execute(_SQL.add_resident_tenants, {"name": new.name, "owner": fleet.owner.name})
-        compression.copy_choice(owner, node)
+        compression.save_choice(node, compress=compression.read_choice(owner))
         holds.exchange_holds(owner, node)
         unsent.copy_finished_rules(owner, node)
         subscribe(name=_sql_identifier(slot))

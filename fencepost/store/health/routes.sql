@@ -99,7 +99,7 @@ UPDATE webhook_incidents i
    SET failing_since = NULL, streak = 0, outage_since = NULL, down_since = NULL,
        pauses_at = NULL, review_at = fencepost_now(),
        minutes = '[]', failed = 0, delivered = 0, dead = 0,
-       -- A worker of 0.5.0 saves no before_streak, so one from before the last success is ignored.
+       -- A before_streak from before the last success is out of date.
        (cause, status, last_failure_id, last_failure_seq, last_failure_at, succeeding_since, recovered_at, relapses) = (
            SELECT b.cause, b.status, b.last_failure_id, b.last_failure_seq, b.last_failure_at, b.succeeding_since,
                   b.recovered_at, b.relapses

@@ -147,7 +147,10 @@ def update_incidents(
     }
     outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
     conn.execute(_SQL.reset_planner_settings)
-    _reopen_after_off(conn, outcomes, now)
+    conn.execute(
+        _expand_sql_fragments(_SQL.reopen_incidents_after_off),
+        {"now": now, "subs": encode_uuid_array(outcomes)},
+    )
     if is_caught_up:
         for id_ in fetch_column(
             conn, _expand_sql_fragments(_SQL.list_subscriptions_to_review), {"now": now}
@@ -190,19 +193,6 @@ def _read_trail(conn: Connection[Any], params: Mapping[str, Any]) -> _TrailBatch
     for endpoint_outcomes in outcomes.values():
         endpoint_outcomes.sort(key=lambda outcome: (outcome.at, outcome.cause is None))
     return _TrailBatch(outcomes, discards, resent)
-
-
-def _reopen_after_off(
-    conn: Connection[Any], outcomes: dict[UUID, list[AttemptOutcome]], now: datetime
-) -> None:
-    """Reopen incidents, and add to ``outcomes`` a success that came while one was closed."""
-    params = {"now": now, "subs": encode_uuid_array(outcomes)}
-    for sub, succeeded_at in conn.execute(
-        _expand_sql_fragments(_SQL.reopen_incidents_after_off), params
-    ):
-        later = outcomes.get(sub, [])
-        if succeeded_at and all(succeeded_at < each.at for each in later[:1]):
-            outcomes[sub] = [AttemptOutcome(sub, succeeded_at, 1, None), *later]
 
 
 def _apply_outcomes_to_incidents(
@@ -380,7 +370,6 @@ def settle_unwatched_incidents(
     ``clear_elsewhere`` are the spread incidents for which no other node has events.
     """
     now = read_database_time(conn)
-    conn.execute(_SQL.settle_superseded_incidents)
     settled_after = now - _RECHECK_SETTLED_FOR
     subs = fetch_column(conn, _SQL.list_subscriptions_to_recheck, {"settled_after": settled_after})
     if subs := [*subs, *(each.subscription_id for each in clear_elsewhere)]:

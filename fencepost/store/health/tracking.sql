@@ -115,26 +115,11 @@ SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergej
 -- Reopen an incident that was closed when its endpoint was turned off.
 -- This applies if the endpoint was turned on since, however briefly, or if requests that were in flight have ended.
 -- The rules close it again if the endpoint is off.
--- A worker of 0.5.0 may have read successes from the trail meanwhile, so return the time of the latest.
 UPDATE webhook_incidents i SET closed_at = NULL, ended_by = NULL, is_end_told = false, review_at = %(now)s
  WHERE i.ended_by = 'off' AND i.settled_at IS NULL
    AND (SELECT s.removed_at IS NULL AND (s.off_at IS DISTINCT FROM i.closed_at OR s.id = ANY (%(subs)s::uuid[]))
           FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
    AND {is_newest_incident}
-RETURNING i.subscription_id,
-          (SELECT max(d.updated_at)
-             FROM (SELECT * FROM webhook_deliveries d
-                    WHERE d.subscription_id = i.subscription_id ORDER BY d.id DESC LIMIT 100) d
-            WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)
-              AND d.updated_at > greatest(i.paused_at, i.last_success_at))
-
--- name: settle_superseded_incidents
--- A worker of 0.5.0 opens a new incident when an endpoint fails after it was off.
--- The new incident accounts for the missing events, so the old one is settled.
-UPDATE webhook_incidents i SET settled_at = i.closed_at
- WHERE i.ended_by = 'off' AND i.settled_at IS NULL
-   AND (SELECT true FROM webhook_incidents n
-         WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1)
 
 -- name: is_newest_incident
 (SELECT true FROM webhook_incidents n WHERE n.subscription_id = i.subscription_id AND n.id > i.id LIMIT 1) IS NULL
@@ -261,7 +246,7 @@ SELECT {columns} FROM webhook_incidents i
 -- name: list_subscriptions_to_recheck
 -- The subscriptions whose incidents may have become settled without a new trail row.
 -- Either they were assigned to a tenant, or the events that they missed while off were given up, erased or deleted.
--- A worker of 0.5.0 ignores those events when it settles, so recently settled incidents are checked again.
+-- Such an event can commit late, so recently settled incidents are checked again.
 SELECT DISTINCT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id

@@ -40,7 +40,6 @@ class Sighting(NamedTuple):
     deleted: int
     updated: int
     badges: Sequence[Badge]
-    has_old_relay: bool  # of 0.5.0, whose name does not say which table it reads
 
 
 def look(outbox: SourceOutboxTable, *, lingers: bool) -> Sighting:
@@ -61,7 +60,7 @@ def look(outbox: SourceOutboxTable, *, lingers: bool) -> Sighting:
         for badge in (parse_badge(name) for (name,) in names)
         if badge and badge.table == table and badge.alive_at <= now and badge.seconds_left(now) > 0
     ]
-    return Sighting(table, run, now, deleted, updated, badges, ("fencepost relay",) in names)
+    return Sighting(table, run, now, deleted, updated, badges)
 
 
 def read_pool_busy_since(outbox: SourceOutboxTable) -> float:

@@ -50,10 +50,7 @@ SELECT {reader} FROM webhook_sources s WHERE s.name = ANY (%(names)s::text[])
 SELECT {reader} AS reader,
        CASE WHEN (s.read_at < fencepost_now() - make_interval(secs => %(lapse)s)) IS NOT TRUE
                  AND s.reader = concat_ws(' ', {reader}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
-            THEN s.reader_since
-            -- A worker of 0.5.0, which stores no reader id, has relayed the source until now.
-            WHEN s.reader IS NULL AND s.read_at >= fencepost_now() - make_interval(secs => %(lapse)s)
-            THEN (date_part('epoch', s.created_at) * 1000)::bigint END AS since
+            THEN s.reader_since END AS since
   FROM webhook_sources s
  WHERE s.id = %(source_id)s
    AND s.fencing_token = %(fencing_token)s                              -- guard: a predecessor would pass for a rival

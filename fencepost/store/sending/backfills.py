@@ -13,13 +13,13 @@ from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import format_time_bound
-from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.errors import InvalidInputError
 from fencepost.events import glob_to_sql_like
 from fencepost.models import Replay, Subscription
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.health.account_conditions import passed_by_fragments
 from fencepost.store.history.audit import require_transaction, validate_action_reason
-from fencepost.store.lists import fetch_value, read_database_time
+from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
@@ -35,7 +35,6 @@ _PASSED_BY_FILTER_KEY: Final = "passed_by"
 _IS_MISDATED: Final = _SQL.is_event_misdated.format(
     misdated_events_query=_SQL.misdated_events_query
 )
-_PASSED_BY_REVISION: Final = "0108"
 _PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
 
 
@@ -109,24 +108,7 @@ def _store_backfill_draft(
         "wanted_events_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
         "wanted_misdated_query": _wanted_events_sql(stored_filter, _IS_MISDATED),
     }
-    if _PASSED_BY_FILTER_KEY in stored_filter:
-        _check_old_workers_send_no_others(conn, events["wanted_events_query"], params)
     return bulk.store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, **events)
-
-
-def _check_old_workers_send_no_others(
-    conn: Connection[Any], wanted: sql.Composable, params: Mapping[str, object]
-) -> None:
-    query = sql.SQL(_SQL.would_old_worker_send_other_events).format(
-        plain_backfill_query=_wanted_events_sql({}, _SQL.backfill_range_condition),
-        wanted_events_query=wanted,
-        **_PASSED_BY_FRAGMENTS,
-    )
-    if bulk.is_any_worker_older(conn, _PASSED_BY_REVISION) and fetch_value(conn, query, params):
-        raise ConflictError(
-            "Its other events are queued, but those that passed it by cannot be sent until the"
-            " sender's upgrade is complete. Try again then."
-        )
 
 
 def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) -> sql.Composed:

@@ -34,11 +34,6 @@ SELECT e.id
    AND (e.stored_at <= (SELECT max(p.given_up_at) FROM {off_periods_join}
                          WHERE s.id = %(passed_by)s AND p.since = %(since)s)) IS NOT TRUE
 
--- name: would_old_worker_send_other_events
--- Whether a worker of 0.5.0 would send an event that the endpoint's account does not offer.
--- Such a worker runs an incident's backfill as a plain backfill.
-SELECT true FROM ({plain_backfill_query} EXCEPT {wanted_events_query}) e WHERE {has_no_delivery} LIMIT 1
-
 -- name: is_any_event_awaiting_fan_out
 -- Whether an event that an incident's backfill has counted is still in the outbox,
 -- so that its payload may not be stored yet.

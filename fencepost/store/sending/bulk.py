@@ -24,7 +24,6 @@ from fencepost.deliveries.filters import (
     format_time_bound,
     parse_time_bound,
 )
-from fencepost.deliveries.holds import FIRST_REVISION
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
@@ -188,14 +187,14 @@ def draft_action(
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
     for name in scope.to_params():
         required_revision = FILTER_PARAMETERS[name].since
-        if required_revision and is_any_worker_older(conn, required_revision):
+        if required_revision and _is_any_worker_older(conn, required_revision):
             raise ConflictError(
                 f"A worker that is still running does not know the filter {name}."
                 " Select by subscription and time until all workers are upgraded."
             )
 
 
-def is_any_worker_older(conn: Connection[Any], revision: str) -> bool:
+def _is_any_worker_older(conn: Connection[Any], revision: str) -> bool:
     """Return whether a running worker is older than this revision."""
     oldest = fetch_value(conn, _SQL.read_oldest_worker_revision)
     return bool(oldest and oldest < revision)
@@ -317,9 +316,7 @@ def start_action(
         return action
     if min(action.expires_at, whole.expires_at) <= read_database_time(conn):
         raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
-    if is_of_unsent(action):
-        check_workers_know_unsent(conn)
-    elif not action.eligible:
+    if not (action.eligible or is_of_unsent(action)):
         raise ConflictError(
             f"The draft {id_} has nothing to {kind.thing}: of {whole.matched} deliveries that"
             " match its filter none is eligible."
@@ -453,15 +450,6 @@ def validate_replay_rate(rate: object) -> float | None:
             f"rate_per_second must be above 0 and at most {MAX_REPLAY_RATE_PER_SECOND:.0f}",
         )
     return float(rate)
-
-
-def check_workers_know_unsent(conn: Connection[Any]) -> None:
-    """Raise ConflictError if a running worker would ignore a discard of unsent events."""
-    if is_any_worker_older(conn, FIRST_REVISION):
-        raise ConflictError(
-            "A worker that is still running is too old to discard unsent events, and would send"
-            " them. Stop or upgrade it first."
-        )
 
 
 def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:

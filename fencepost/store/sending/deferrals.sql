@@ -95,7 +95,7 @@ SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
 -- When the retry l may be sent, now that its endpoint has recovered.
 -- A delivery keeps its schedule if it had already been failing for three times the outage's length,
 -- because its failures have another cause.
--- It also keeps its schedule if a worker of 0.5.0 did not record its Retry-After.
+-- It also keeps its schedule if its Retry-After was not recorded, as in attempts that 0.5.0 stored.
 SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * interval '1 millisecond') AS wakes_at
   FROM webhook_delivery_attempts a
  WHERE l.reason IS NULL AND l.due_at > l.now

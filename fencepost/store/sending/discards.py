@@ -53,7 +53,6 @@ def draft_unsent_discard(
 ) -> Discard:
     """Draft a discard of unsent events. Leased deliveries are eligible too."""
     require_transaction(conn)
-    bulk.check_workers_know_unsent(conn)
     params = scope.sql_params | {
         "filter": Jsonb(scope.to_json()),
         "in_sources": Jsonb(in_sources),

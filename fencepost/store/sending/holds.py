@@ -10,9 +10,8 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.errors import LockNotAvailable
 
-from fencepost.deliveries.holds import EVERYTHING, FIRST_REVISION, MAX_STANDING, HeldCount, Hold
+from fencepost.deliveries.holds import EVERYTHING, MAX_STANDING, HeldCount, Hold
 from fencepost.errors import ConflictError
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
@@ -94,12 +93,6 @@ def confirm_holds(conn: Connection[Any]) -> bool:
 def count_in_flight(conn: Connection[Any], hold: Hold) -> int:
     """Count the attempts of a hold's types that have no outcome yet."""
     return fetch_value(conn, _SQL.count_in_flight, {"event_types": hold.event_types}) or 0
-
-
-def list_old_workers(conn: Connection[Any]) -> list[str]:
-    """List the running workers that ignore holds."""
-    params = {"silence": WORKER_HEARTBEAT_TIMEOUT, "revision": FIRST_REVISION}
-    return fetch_column(conn, _SQL.list_old_workers, params)
 
 
 def list_discard_ids(conn: Connection[Any], hold: Hold | None) -> list[UUID]:

@@ -26,11 +26,6 @@ SELECT count(*) FROM webhook_deliveries d
  WHERE d.worker_id IS NOT NULL AND d.current_state = 'ATTEMPTED'
    AND fencepost_is_held(d.event_type, (SELECT fencepost_patterns(%(event_types)s)))
 
--- name: list_old_workers
-SELECT worker_id FROM webhook_workers
- WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s AND revision < %(revision)s
- ORDER BY worker_id
-
 -- name: list_discard_ids
 SELECT id FROM webhook_discard_rules
  WHERE id >= (SELECT fencepost_uuid7_floor(coalesce(%(start)s, fencepost_now()) - interval '1 day'))

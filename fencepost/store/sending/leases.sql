@@ -280,7 +280,6 @@ visitable AS MATERIALIZED (
 -- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room").
 -- An ordered subscription can start only its oldest unfinished delivery ("head").
 -- Tests need no room, and are never the head.
--- Their column is_ordered is set like any other, because workers of 0.5.0 would otherwise never send them.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s

@@ -19,7 +19,7 @@ from support import factories
 from support.caller import Caller, address, populate
 from support.dashboard import Api, portal_client, start, stop
 from support.ports import free_port
-from support.programs import PREVIOUS, as_if_upgraded, of_release
+from support.programs import PREVIOUS, of_release
 
 URL = "https://hooks.example.test/in"
 
@@ -136,7 +136,6 @@ def test_previous_release_lets_a_customer_token_read_but_not_publish(
     records, environ, db_url, tmp_path
 ):
     bind = f"127.0.0.1:{free_port()}"
-    as_if_upgraded(db_url)
     old = of_release(PREVIOUS, environ(db_url, bind=bind, dashboard_processes=1))
     process = start(old, tmp_path / "log", f"http://{bind}")
     try:

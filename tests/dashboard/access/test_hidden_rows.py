@@ -24,7 +24,6 @@ BLANKED = {
     },
     "webhook_event_types": {"internal", "feature"},
     "webhook_events": {"node"},
-    "webhook_failing_subscriptions": {"since"},
     "webhook_incident_steps": {"actor"},
     "webhook_mail": {"last_error"},
     "webhook_obstacles": {"message"},

@@ -15,7 +15,7 @@ from fencepost.client import Fencepost, NoAnswerError, resources
 from fencepost.deliveries.retry import RetryPolicy
 from support.dashboard import start, stop
 from support.ports import free_port
-from support.programs import PREVIOUS, as_if_upgraded, of_release
+from support.programs import PREVIOUS, of_release
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,6 @@ pytestmark = pytest.mark.slow
 def old_site(environment, tmp_path_factory):
     """A dashboard of the release before, on the same database."""
     folder, address = tmp_path_factory.mktemp("old"), f"127.0.0.1:{free_port()}"
-    as_if_upgraded(environment["FENCEPOST_DATABASE_URL"])
     environ = of_release(PREVIOUS, {**os.environ, **environment, "FENCEPOST_BIND": address})
     process = start(environ, folder / "log", f"http://{address}")
     yield f"http://{address}"

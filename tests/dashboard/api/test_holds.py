@@ -4,9 +4,6 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost import __version__
-from support.commands import WORKER
-
 
 @pytest.fixture(autouse=True)
 def _without_holds_and_workers(owner):
@@ -41,13 +38,11 @@ def test_invalid_event_types_are_a_422_and_start_no_hold(api, types):
     assert api.get("/holds")["data"] == []
 
 
-def test_start_response_warns_of_typos_and_old_workers(api, owner):
+def test_start_response_warns_of_typos(api):
     api.post("/event-types", role="admin", json={"name": "voucher.paid"}, status=201)
-    owner.execute(WORKER, ("w-old", __version__, 0))
-    owner.execute("UPDATE webhook_workers SET revision = '0110'")
     hold = start(api, event_types=["voucher.payd", "voucher.*"])
-    assert (hold["in_force"], hold["old_workers"]) == (False, ["w-old"])
-    typo, _ = hold["warnings"]
+    assert (hold["in_force"], hold["old_workers"]) == (True, [])
+    (typo,) = hold["warnings"]
     assert "Did you mean voucher.paid?" in typo
 
 

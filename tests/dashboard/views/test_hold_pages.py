@@ -1,12 +1,9 @@
 """Starting and releasing holds and discarding unsent events, by page and by command."""
 
 import pytest
-import requests
 
 from support.commands import Commands, findings
-from support.dashboard import Api, portal_client, start, stop
-from support.ports import free_port
-from support.programs import PREVIOUS, as_if_upgraded, of_release
+from support.dashboard import Api, portal_client
 
 UNSENT = {"type": "a.*", "from": "-1h"}
 
@@ -116,32 +113,3 @@ def test_after_a_failed_discard_a_release_needs_force(environ, db_url, operator,
     for since, status in (("-5m", 1), ("-2h", 0)):
         fencepost.run("dlq", "discard", "--unsent", "--event-type", "a.*", "--from", since, "--yes")
         fencepost.run("hold", "release", third, status=status)
-
-
-@pytest.mark.slow
-def test_previous_release_can_list_and_cancel_but_not_open_an_unsent_discard(
-    environ, db_url, operator, post, records, tmp_path
-):
-    draft, running = (post(operator, "/discards", unsent="1", **UNSENT).location for _ in range(2))
-    assert post(operator, f"{running}/start", reason="wrong", confirm="0").status_code == 303
-    bind = f"127.0.0.1:{free_port()}"
-    as_if_upgraded(db_url)
-    old = of_release(PREVIOUS, environ(db_url, bind=bind, dashboard_processes=1))
-    user = {"Cookie": f"fencepost_session={operator.get_cookie('fencepost_session').value}"}
-    token = {"Authorization": f"Bearer {records.token('admin')}"}
-
-    def status(path, method="GET", json=None):
-        headers = token if path.startswith("/api") else user
-        return requests.request(
-            method, f"http://{bind}{path}", json=json, headers=headers, timeout=30
-        ).status_code
-
-    process = start(old, tmp_path / "log", f"http://{bind}")
-    try:
-        for path in ("/dlq", "/replays", "/audit", "/api/v1/discards", f"/api/v1{running}"):
-            assert status(path) == 200, path
-        for path in (draft, running, f"/_f{running}/progress"):
-            assert status(path) == 422, path
-        assert status(f"/api/v1{running}/cancel", "POST", {}) == 200
-    finally:
-        stop(process)

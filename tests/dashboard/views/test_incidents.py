@@ -5,15 +5,18 @@ from __future__ import annotations
 import html
 import re
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
+from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.producer import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.health import account_summaries, mail
 from fencepost.store.history import events
+from fencepost.store.schema import head_revision
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
@@ -245,13 +248,17 @@ def test_incident_api_and_command_return_the_same_data(
     assert command.json("incident", "send-missing", incident) == sent
 
 
-def test_replay_by_account_filter_gets_409_while_an_older_worker_runs(app, records, incident):
+def test_replay_by_a_new_filter_gets_409_while_an_older_worker_runs(
+    app, records, incident, monkeypatch
+):
+    new = replace(FILTER_PARAMETERS["account"], since=head_revision())
+    monkeypatch.setitem(FILTER_PARAMETERS, "account", new)
     api = Api(app.test_client(), {"admin": records.token("admin")})
     scope = {"incident": str(incident), "account": "dead"}
     draft = partial(api.call, "POST", "/replays", json={"filter": scope})
     assert draft(status=201).json["eligible"] == 4
     records.beat()
-    records.conn.execute("UPDATE webhook_workers SET revision = '0103'")
+    records.conn.execute("UPDATE webhook_workers SET revision = '0125'")
     assert "filter account" in draft(status=409).json["detail"]
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from support.host_app import run
-from support.programs import PREVIOUS, as_if_upgraded, migrate_as, of_release
+from support.programs import PREVIOUS, migrate_as, of_release
 
 AS_RAILS_DOES = ("--schema-only", "--no-privileges", "--no-owner")
 PUBLISH = """SELECT webhook_publish_json('invoice.paid', '{"invoice": 7}', 'paid-7',
@@ -33,7 +33,6 @@ def test_database_from_a_schema_dump_accepts_events_and_can_be_migrated(
     guest.command(empty_url, "migrate")
     assert filled(empty_url) == filled(db_url)
     version = "SELECT v::text FROM fencepost_schema_version v"
-    as_if_upgraded(db_url)  # the choice to compress is data, which the dump lacks
     assert run(empty_url, version) == run(db_url, version)
     guest.move_in(empty_url)
     with guest.serving(empty_url) as application:
@@ -50,7 +49,7 @@ def test_migrate_restores_each_triggers_firing_mode(guest, db_url):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("release", ["0.4.0", PREVIOUS])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", PREVIOUS])
 def test_schema_dump_of_an_earlier_release_can_be_migrated(
     release, guest, db_url, empty_url, restore, fresh_database, environ, tmp_path
 ):

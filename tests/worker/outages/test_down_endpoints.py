@@ -240,19 +240,6 @@ def test_a_backlog_starts_with_few_requests_at_a_time(receivers):
     assert max(map(times.count, times)) <= 3
 
 
-def test_deferrals_end_when_only_workers_of_the_previous_release_remain(receivers):
-    receivers.add()
-    receivers.go_down()
-    root = receivers.simulation.root
-    deferred = "SELECT id FROM webhook_deliveries WHERE next_attempt_at > fencepost_now() + '1 h'"
-    for worker, left in zip(receivers.simulation.workers, (5, 0), strict=True):
-        root.execute(
-            "UPDATE webhook_workers SET revision = '0103' WHERE worker_id = %s", (worker.worker_id,)
-        )
-        worker.steps["heartbeat"]()
-        assert len(receivers.column(deferred)) == left
-
-
 def test_a_server_that_falls_over_after_one_success_is_down_again(receivers):
     receivers.add()
     receivers.go_down()

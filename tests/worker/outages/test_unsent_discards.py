@@ -8,7 +8,6 @@ from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.errors import ConflictError
 from fencepost.models import AttemptResult, Discard
 from fencepost.store.health.alerts import list_alerts
 from fencepost.store.sending import discards
@@ -92,14 +91,6 @@ def test_discard_waits_for_requests_in_flight_and_discards_the_failures(receiver
     simulation.finish_bulk_actions()
     discard = ops.bulk.get_merged_action(ctx, Discard, discard.id)
     assert (discard.state, discard.discarded, discard.skipped) == ("DONE", 1, 1)
-
-
-def test_discard_is_rejected_while_an_old_worker_runs(receivers, ctx):
-    discard = draft(receivers, ctx)
-    receivers.simulation.beat()
-    receivers.simulation.root.execute("UPDATE webhook_workers SET revision = '0110'")
-    with pytest.raises(ConflictError, match="too old"):
-        ops.bulk.start_own_draft(ctx, discard)
 
 
 def test_a_replay_stays_held_and_a_plain_discard_takes_only_what_it_counted(receivers, ctx):

@@ -20,7 +20,7 @@ from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.worker import oauth
 from support.factories import publish
 from support.ports import free_port
-from support.programs import PREVIOUS, Program, as_if_upgraded, of_release
+from support.programs import PREVIOUS, Program, of_release
 from support.proxy import tinyproxy
 from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
@@ -280,7 +280,6 @@ def test_worker_of_the_previous_release_can_use_new_oauth2_clients(
         sending.subscribe(f"{receiver.url}/old", name="old", oauth2=server.client)
         sending.subscribe(f"{receiver.url}/new", oauth2=server.client | {"resource": "urn:api"})
         publish(sending.db, "invoice.paid")
-        as_if_upgraded(db_url)
         with Program(of_release(PREVIOUS, environ(db_url)), tmp_path / "log", name="old"):
             sending.rows("DELIVERED", 2)
     assert sorted("resource" in form for form in server.forms) == [False, True]
