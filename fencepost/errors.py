@@ -54,7 +54,7 @@ class RateLimitedError(FencepostError):
 
 
 class NotInTransactionError(FencepostError):
-    """The connection has no open transaction, or not the one that has the caller's change."""
+    """The connection has no open transaction that can be written in."""
 
 
 class IdempotencyConflictError(ConflictError):

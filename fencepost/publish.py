@@ -94,8 +94,7 @@ def publish(
         The event id, which receivers see as ``webhook-id``.
 
     Raises:
-        NotInTransactionError: The connection is in autocommit, Django is outside ``atomic``, or the
-            change may be written through another connection.
+        NotInTransactionError: The connection is in autocommit, or Django is outside ``atomic``.
         IdempotencyConflictError: The key was used for a different event. Nothing was published, and
             the transaction is still usable.
         InvalidInputError: An argument is invalid, the tenant was removed, or it has no such
@@ -375,11 +374,17 @@ def _write_to_outbox(
     return row.event_id
 
 
+def _table_of(producer: Producer) -> str:
+    return "fencepost_outbox" if producer.to_outbox else "webhook_events"
+
+
 def _make_statement_runner(
     connection: AnyConnection, producer: Producer
 ) -> connections.StatementRunner:
     """Return a runner that fills in the producer's schema, and adds advice to errors."""
-    run = connections.join_transaction(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
+    run = connections.join_transaction(
+        connection, writes_to=_table_of(producer), advice=_UNSUPPORTED_DRIVER_ADVICE
+    )
 
     def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters
@@ -393,7 +398,9 @@ def _make_statement_runner(
 async def _make_async_statement_runner(
     connection: AnyConnection, producer: Producer
 ) -> connections.AsyncStatementRunner:
-    run = await connections.join_transaction_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
+    run = await connections.join_transaction_async(
+        connection, writes_to=_table_of(producer), advice=_UNSUPPORTED_DRIVER_ADVICE
+    )
 
     async def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters

@@ -115,7 +115,7 @@ def published(
         (event type, payload) pairs in publishing order. Each also has the attributes ``tenant``,
         ``refs`` and ``subscription``.
     """
-    run = connections.join_transaction(connection, in_transaction=False)
+    run = connections.join_transaction(connection, writes_to=None)
     return connections.run_statements(_read_published_events(tenant, producer), run)
 
 
@@ -126,7 +126,7 @@ async def apublished(
     producer: Producer | None = None,
 ) -> list[PublishedEvent]:
     """Like ``published``, for any connection that ``apublish`` accepts."""
-    run = await connections.join_transaction_async(connection, in_transaction=False)
+    run = await connections.join_transaction_async(connection, writes_to=None)
     return await connections.run_statements_async(_read_published_events(tenant, producer), run)
 
 

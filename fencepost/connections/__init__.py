@@ -46,26 +46,27 @@ _SUPPORTED_LIBRARIES: Final = frozenset(
 
 
 def join_transaction(
-    connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
+    connection: AnyConnection, *, writes_to: str | None, advice: str = ""
 ) -> StatementRunner:
     """Return a function that runs statements in the caller's transaction and never commits.
 
-    Read-only callers can pass ``in_transaction=False``.
+    ``writes_to`` names the table of ours that the statements write to. It helps to choose among a
+    session's connections. Read-only callers pass None, and need no transaction.
 
     Raises:
-        NotInTransactionError: No transaction is open, or it may not be the one that has the
-            caller's change.
+        NotInTransactionError: No transaction is open.
         TypeError: The connection is asynchronous or unsupported. If unsupported, the message ends
             with ``advice``.
     """
     library, connection = _detect_library_and_unwrap(connection, advice)
+    in_transaction = writes_to is not None
     match library:
         case "psycopg":
             return on_psycopg.join_transaction(connection, in_transaction=in_transaction)
         case "psycopg2":
             return on_psycopg2.join_transaction(connection, in_transaction=in_transaction)
         case "sqlalchemy":
-            return on_sqlalchemy.join_transaction(connection, advice, in_transaction=in_transaction)
+            return on_sqlalchemy.join_transaction(connection, advice, writes_to=writes_to)
         case "django":
             return on_django.join_transaction(connection, in_transaction=in_transaction)
         case _:
@@ -76,10 +77,11 @@ def join_transaction(
 
 
 async def join_transaction_async(
-    connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
+    connection: AnyConnection, *, writes_to: str | None, advice: str = ""
 ) -> AsyncStatementRunner:
     """Return a coroutine function that runs statements in the caller's async transaction."""
     library, connection = _detect_library_and_unwrap(connection, advice)
+    in_transaction = writes_to is not None
     match library:
         case "async psycopg":
             return on_psycopg.join_transaction_async(connection, in_transaction=in_transaction)
@@ -87,7 +89,7 @@ async def join_transaction_async(
             return on_asyncpg.join_transaction(connection, in_transaction=in_transaction)
         case "async sqlalchemy":
             return await on_sqlalchemy.join_transaction_async(
-                connection, advice, in_transaction=in_transaction
+                connection, advice, writes_to=writes_to
             )
         case "django":
             raise TypeError(

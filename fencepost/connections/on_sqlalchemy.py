@@ -26,10 +26,10 @@ _READ_ONLY_TRANSACTION_SQLSTATE: Final = "25006"
 
 
 def join_transaction(
-    session_or_conn: AnyConnection, advice: str, *, in_transaction: bool
+    session_or_conn: AnyConnection, advice: str, *, writes_to: str | None
 ) -> StatementRunner:
     """Return a function that runs statements on a Session or Connection."""
-    connection = _connection_of_session(session_or_conn, is_writing=in_transaction)
+    connection = _connection_of_session(session_or_conn, writes_to)
 
     def execute_and_fetch(statement: str, arguments: object) -> ResultRows:
         try:
@@ -56,16 +56,16 @@ def join_transaction(
             "this needs SQLAlchemy 2 on psycopg, psycopg2 or asyncpg, and got"
             f" {dialect.name}+{dialect.driver}{advice}"
         )
-    if in_transaction:
+    if writes_to:
         _require_transaction(connection)
     return run_on_psycopg if dialect.driver == "psycopg" else run_on_other_driver
 
 
 async def join_transaction_async(
-    session_or_conn: AnyConnection, advice: str, *, in_transaction: bool
+    session_or_conn: AnyConnection, advice: str, *, writes_to: str | None
 ) -> AsyncStatementRunner:
     """Like ``join_transaction``, for an AsyncSession or AsyncConnection."""
-    run = await session_or_conn.run_sync(join_transaction, advice, in_transaction=in_transaction)
+    run = await session_or_conn.run_sync(join_transaction, advice, writes_to=writes_to)
 
     async def run_statement_async(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         rows: ResultRows = await session_or_conn.run_sync(lambda _: run(statement, parameters))
@@ -76,7 +76,7 @@ async def join_transaction_async(
 
 def driver_connection_of(session_or_conn: AnyConnection) -> AnyConnection:
     """Return the driver's connection under a Session or Connection."""
-    return _connection_of_session(session_or_conn, is_writing=False).connection.driver_connection
+    return _connection_of_session(session_or_conn, writes_to=None).connection.driver_connection
 
 
 def database_cache_key(session_or_conn: AnyConnection) -> object:
@@ -87,13 +87,13 @@ def database_cache_key(session_or_conn: AnyConnection) -> object:
     return session_or_conn.engine.url
 
 
-def _connection_of_session(session_or_conn: AnyConnection, *, is_writing: bool) -> AnyConnection:
+def _connection_of_session(session_or_conn: AnyConnection, writes_to: str | None) -> AnyConnection:
     if not hasattr(session_or_conn, "get_bind"):
         return session_or_conn
     if not session_or_conn.in_transaction() and not getattr(session_or_conn, "autobegin", True):
         raise NotInTransactionError("the session has no transaction: call session.begin()")
-    if is_writing:
-        return session_routing.connection_for_writing(session_or_conn)
+    if writes_to:
+        return session_routing.connection_for_writing(session_or_conn, writes_to)
     return session_routing.connection_for_reading(session_or_conn)
 
 

@@ -21,9 +21,6 @@ _ResultT = TypeVar("_ResultT")
 StatementGenerator: TypeAlias = Generator[tuple[str, NamedSqlParameters], ResultRows, _ResultT]
 """A generator that yields statements and receives their rows, so sync and async code share it."""
 
-HAS_WRITTEN_SQL: Final = "SELECT txid_current_if_assigned() IS NOT NULL"
-"""Whether the transaction has changed or locked a row. This works on a standby too."""
-
 _PSYCOPG_PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
 

@@ -10,6 +10,7 @@ from fencepost.receiver.signatures import Headers, message_id_of
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("inbox.sql")
+_TABLE: Final = "webhook_inbox"
 
 
 class Inbox:
@@ -47,20 +48,18 @@ class Inbox:
         Raises:
             MissingHeaderError: ``webhook-id`` is missing.
             MalformedHeaderError: ``webhook-id`` is invalid.
-            NotInTransactionError: No transaction is open, or it may not be the one in which you
-                process the event. The message says what to pass.
+            NotInTransactionError: No transaction is open.
             TypeError: The connection is unsupported or asynchronous.
         """
         parameters = self._record_request_params(headers)
-        ((is_first,),) = connections.join_transaction(self._connection)(
-            _SQL.record_request, parameters
-        )
+        run = connections.join_transaction(self._connection, writes_to=_TABLE)
+        ((is_first,),) = run(_SQL.record_request, parameters)
         return bool(is_first)
 
     async def aonce(self, headers: Headers) -> bool:
         """Like ``once``, for an asynchronous connection."""
         parameters = self._record_request_params(headers)
-        run = await connections.join_transaction_async(self._connection)
+        run = await connections.join_transaction_async(self._connection, writes_to=_TABLE)
         ((is_first,),) = await run(_SQL.record_request, parameters)
         return bool(is_first)
 
@@ -74,13 +73,13 @@ class Inbox:
             The number deleted, at most ``limit`` to keep the transaction short. Commit and call
                 again until it returns 0.
         """
-        run = connections.join_transaction(self._connection)
+        run = connections.join_transaction(self._connection, writes_to=_TABLE)
         ((count,),) = run(_SQL.purge, {"older_than": older_than, "limit": limit})
         return int(count)
 
     async def apurge(self, older_than: timedelta, *, limit: int = 10_000) -> int:
         """Like ``purge``, for an asynchronous connection."""
-        run = await connections.join_transaction_async(self._connection)
+        run = await connections.join_transaction_async(self._connection, writes_to=_TABLE)
         ((count,),) = await run(_SQL.purge, {"older_than": older_than, "limit": limit})
         return int(count)
 

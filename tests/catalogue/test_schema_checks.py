@@ -168,7 +168,7 @@ def test_a_shared_commit_skips_events_whose_schema_check_is_costly(db, producer)
     describe(db, schema=ORDER_SCHEMA, validation="refuse")
     events = [NewEvent(TYPE, json.dumps(each).encode()) for each in ({"count": "x"}, GOOD_ORDER)]
     costly, good = validate_and_seal_events(
-        connections.join_transaction(db), events, producer=producer
+        connections.join_transaction(db, writes_to=None), events, producer=producer
     )
     assert (costly, good.event) == (None, events[1])
 
@@ -219,7 +219,9 @@ def test_slow_checks_do_not_leave_a_batchs_transaction_idle(
 
 def test_a_shared_commit_has_one_time_limit_for_its_checks(db, producer, slow_checks):
     events = [NewEvent(TYPE, GOOD)] * 3 + [NewEvent("has.no_schema", GOOD)]
-    sealed = validate_and_seal_events(connections.join_transaction(db), events, producer=producer)
+    sealed = validate_and_seal_events(
+        connections.join_transaction(db, writes_to=None), events, producer=producer
+    )
     assert [each is not None for each in sealed] == [True, False, False, True]
     assert slow_checks.call_count == 1
 
@@ -266,7 +268,7 @@ def test_a_stricter_schema_applies_in_five_seconds_and_a_looser_immediately(db, 
 def test_a_check_needs_no_round_trip(db, producer, keyring, monkeypatch):
     describe(db, schema=SCHEMA, validation="refuse")
     publish(db, TYPE, GOOD, producer=producer)
-    run = Mock(wraps=connections.join_transaction(db))
+    run = Mock(wraps=connections.join_transaction(db, writes_to=None))
     monkeypatch.setattr(connections, "join_transaction", Mock(return_value=run))
     publish(db, TYPE, GOOD, producer=producer)
     assert run.call_count == 1

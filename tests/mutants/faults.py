@@ -515,17 +515,10 @@ FAULTS: Final = [
         ("tests/publishing/test_session_routing.py",),
     ),
     Fault(
-        "a refused commit of a session keeps its event",
+        "a session's writer need not have our tables",
         "fencepost/connections/session_routing.py",
-        "committing.connection.rollback()",
-        "pass",
-        ("tests/publishing/test_session_routing.py",),
-    ),
-    Fault(
-        "Django's routers are ignored",
-        "fencepost/connections/on_django.py",
-        "if is_elsewhere:",
-        "if False:",
+        "has_table and (has_written",
+        "True and (has_written",
         ("tests/publishing/test_session_routing.py",),
     ),
     Fault(

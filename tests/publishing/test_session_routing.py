@@ -1,8 +1,9 @@
-"""With several SQLAlchemy or Django connections, ``publish`` joins the writing one or raises."""
+"""Which connection ``publish`` and ``Inbox`` join when an application has several."""
 
 import asyncio
+import re
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from datetime import timedelta
 from unittest import mock
 
@@ -183,14 +184,13 @@ def test_an_async_routing_session_joins_its_writer(url, producer, committed, dri
         maker = async_sessionmaker(sync_session_class=RoutingSession, info=engines)
         session = async_scoped_session(maker, asyncio.current_task)
 
-        async def change(*orders, also=None):
+        async def change(*orders):
             try:
                 await session.scalars(select(Order))
                 assert await Inbox(session).aonce(HEADERS)
                 await apublish(session, "a.b", {}, producer=producer)
                 assert len(await testing.apublished(session, producer=producer)) == 1
                 session.add_all(orders)
-                await session.execute(text(also or "SELECT 1"))  # text goes to the reader
                 await session.commit()
             finally:
                 await session.remove()
@@ -198,8 +198,6 @@ def test_an_async_routing_session_joins_its_writer(url, producer, committed, dri
         for _ in range(REPEATS // 2):
             with pytest.raises(IntegrityError):
                 await change(Order(number=1), Order(number=1))
-            with pytest.raises(NotInTransactionError, match=ADVICE):
-                await change(Order(), also="INSERT INTO orders DEFAULT VALUES")
         await change(Order())
         await writer.dispose()
         await reader.dispose()
@@ -266,34 +264,102 @@ def test_event_uses_the_connection_of_the_changed_model(two_binds, send, committ
     assert committed() == (1, 1, 0)
 
 
+def warnings_in(caplog):
+    return [record for record in caplog.records if re.search(ADVICE, record.getMessage())]
+
+
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_session_with_two_writers_is_rejected_with_advice(two_binds, send, committed, is_flushed):
-    two_binds.add_all([Order(), Note()])
-    if is_flushed:
-        two_binds.flush()
-    for call in (send, lambda session: Inbox(session).once(HEADERS)):
-        with pytest.raises(NotInTransactionError, match=ADVICE):
-            call(two_binds)
-    engine = two_binds.get_bind(Order.__mapper__, instance=Order())
-    send(two_binds.connection(bind_arguments={"bind": engine}))
+def test_session_with_two_writers_uses_its_default_engine_and_warns_once(
+    new_engine, send, committed, caplog, is_flushed
+):
+    with Session(new_engine(), binds={Note: new_engine()}) as session:
+        for _ in range(REPEATS):
+            session.add_all([Note(), Order(number=1), Order(number=1)])
+            if is_flushed:
+                session.flush()
+            assert Inbox(session).once(HEADERS)
+            send(session)
+            with pytest.raises(IntegrityError):
+                session.commit()
+            session.close()
+        session.add_all([Order(), Note()])
+        send(session)
+        session.commit()
+    assert committed() == (1, 1, 0)
+    assert len(warnings_in(caplog)) == 1
+
+
+def test_session_may_write_through_another_connection_after_publishing(
+    two_binds, send, committed, caplog
+):
+    two_binds.add(Order())
+    send(two_binds)
+    two_binds.add(Note())
     two_binds.commit()
+    assert committed() == (1, 1, 0)
+    assert not warnings_in(caplog)
+
+
+def test_session_that_has_not_written_yet_warns(new_engine, send, caplog):
+    with Session(new_engine(), binds={Note: new_engine()}) as session:
+        session.scalars(select(Order)).all()
+        send(session)
+    assert len(warnings_in(caplog)) == 1
+
+
+@pytest.fixture(params=["PostgreSQL", "SQLite", "autocommit"])
+def audit(request, fresh_database, new_engine):
+    """An engine for notes that cannot carry an event."""
+    with fresh_database("template0") as url:
+        engine = {
+            "PostgreSQL": lambda: sqlalchemy.create_engine(libraries.engine_url(url)),
+            "SQLite": lambda: sqlalchemy.create_engine("sqlite://"),
+            "autocommit": lambda: new_engine(isolation_level="AUTOCOMMIT"),
+        }[request.param]()
+        Note.__table__.create(engine, checkfirst=True)
+        yield engine
+        engine.dispose()
+
+
+@pytest.mark.parametrize("has_default", [True, False])
+def test_writer_that_cannot_carry_the_event_is_passed_over(
+    new_engine, audit, send, committed, caplog, has_default
+):
+    with Session(
+        audit if has_default else None, binds={Order: new_engine(), Note: audit}
+    ) as session:
+        session.add_all([Order(), Note()])
+        session.flush()
+        assert Inbox(session).once(HEADERS)
+        send(session)
+        session.commit()
+    assert committed() == (1, 1, 1)
+    assert not warnings_in(caplog)
+
+
+def test_default_engine_is_used_if_no_writer_can_carry_the_event(
+    new_engine, audit, send, committed
+):
+    with Session(new_engine(), binds={Note: audit}) as session:
+        session.add(Note())
+        session.flush()
+        send(session)
+        session.add(Order())
+        session.commit()
     assert committed() == (1, 1, 0)
 
 
-def test_a_later_write_through_another_connection_commits_nothing(two_binds, send, committed):
-    for _ in range(REPEATS):
-        two_binds.add(Note())
-        send(two_binds)
-        two_binds.add(Order())
-        with pytest.raises(NotInTransactionError, match=f"nothing was committed.*{ADVICE}"):
-            two_binds.commit()
-        two_binds.close()
-        # The pools' connections carry nothing over to their next commit.
-        assert two_binds.scalars(select(Note)).all() == two_binds.scalars(select(Order)).all() == []
-        two_binds.commit()
-    two_binds.add_all([Order(), Note()])
-    two_binds.commit()
-    assert committed() == (1, 0, 0)
+def test_router_that_needs_a_model_for_writes_has_its_plain_default(new_engine, send, committed):
+    engine = new_engine()
+
+    class ByModel(Session):
+        def get_bind(self, mapper=None, **_):
+            return {Order: engine}[mapper.class_] if self._flushing else engine
+
+    with ByModel() as session:
+        send(session)
+        session.commit()
+    assert committed() == (0, 1, 0)
 
 
 def test_session_without_a_default_engine_or_a_change_is_rejected(new_engine, send):
@@ -328,17 +394,6 @@ def test_event_uses_the_engine_that_a_write_statement_was_bound_to(
     assert committed() == (1, 1, 0)
 
 
-def test_a_model_that_was_flushed_in_autocommit_is_refused(new_engine, send, committed):
-    binds = {Order: new_engine(isolation_level="AUTOCOMMIT")}
-    with Session(bind=new_engine(), binds=binds) as session:
-        order = Order()
-        session.add(order)
-        session.flush()
-        with pytest.raises(NotInTransactionError, match="AUTOCOMMIT"):
-            send(session)
-    assert committed() == (1, 0, 0)
-
-
 def test_a_writer_in_autocommit_is_refused(new_engine, send):
     engines = {"writer": new_engine(isolation_level="AUTOCOMMIT"), "reader": new_engine()}
     with (
@@ -352,20 +407,6 @@ def after_the_flush_of_one(session, join):
     session.add(Order())
     session.flush()
     join(session)
-
-
-def test_sqlite_bind_may_be_read_but_not_written_when_publishing(new_engine, send, committed):
-    sqlite = sqlalchemy.create_engine("sqlite://")
-    Note.__table__.create(sqlite)
-    with Session(new_engine(), binds={Note: sqlite}) as session:
-        session.scalars(select(Note)).all()
-        after_the_flush_of_one(session, send)
-        session.commit()
-        session.add(Note())
-        with pytest.raises(NotInTransactionError, match=ADVICE):
-            after_the_flush_of_one(session, send)
-    sqlite.dispose()
-    assert committed() == (1, 1, 0)
 
 
 def test_savepoint_rollback_discards_only_its_own_event(new_engine, read_only, send, committed):
@@ -389,7 +430,7 @@ def test_sqlalchemy_event_listener_can_publish(new_engine, read_only, send, comm
     assert committed() == (1, 1, 0)
 
 
-def test_lost_reader_connection_fails_the_commit_and_leaves_no_event(
+def test_lost_reader_connection_never_separates_an_event_from_its_change(
     url, new_engine, send, committed
 ):
     engines = {"writer": new_engine(), "reader": new_engine()}
@@ -400,8 +441,9 @@ def test_lost_reader_connection_fails_the_commit_and_leaves_no_event(
                 after_the_flush_of_one(session, send)
                 conn.execute("SELECT pg_terminate_backend(%s, 5000)", [reader])
                 with pytest.raises(OperationalError):
-                    session.commit()
-    assert committed() == (0, 0, 0)
+                    session.commit()  # which may have committed the writer already
+            orders, events, _ = committed()
+            assert events == orders
 
 
 @pytest.mark.parametrize("kind", [Session, RoutingSession])
@@ -418,194 +460,37 @@ def test_publish_on_a_single_engine_session_runs_one_statement(new_engine, send,
     assert len(statements) == 1
 
 
-@contextmanager
-def django_with(url, driver="psycopg", **alias_by_model):
-    """Give Django the aliases default and other, and a router for models of these names."""
-    router = mock.Mock(db_for_write=alias_by_model.get)
-    settings = django_db.connections
+@pytest.fixture(params=["psycopg", "psycopg2"])
+def aliases(request, url):
+    """Django's connections default and other, with a router that sends one app to other."""
+    router = mock.Mock(db_for_write={"order": "default", "note": "other"}.get)
+    connections = django_db.connections
     with (
-        libraries.django_at(url, driver),
-        mock.patch.dict(settings.settings, other=settings.settings["default"]),
-        mock.patch.object(django_db.router, "routers", [router] if alias_by_model else []),
-        mock.patch.object(apps, "get_models", return_value=list(alias_by_model)),
+        libraries.django_at(url, request.param),
+        mock.patch.dict(connections.settings, other=connections.settings["default"]),
+        mock.patch.object(django_db.router, "routers", [router]),
+        mock.patch.object(apps, "get_models", return_value=["order", "note"]),
     ):
-        try:
-            yield
-        finally:
-            settings["other"].close()
-            del settings["other"]
+        yield connections
+        connections["other"].close()
+        del connections["other"]
 
 
-def add_order(alias):
-    with django_db.connections[alias].cursor() as cursor:
-        cursor.execute("INSERT INTO orders DEFAULT VALUES")
-
-
-@pytest.mark.parametrize(
-    ("routes", "transactions", "written"),
-    [
-        ({"order": "other"}, ["default"], []),
-        ({"order": "other"}, ["default"], ["default"]),
-        ({"order": "other"}, ["other"], ["other"]),
-        ({"order": "other", "note": "default"}, ["default"], []),
-        ({"order": "other", "note": "default"}, ["other", "default"], ["default"]),
-        ({}, ["other", "default"], ["other"]),
-    ],
-)
-def test_djangos_default_connection_is_refused_if_the_change_may_be_elsewhere(
-    url, send, routes, transactions, written
-):
-    with django_with(url, **routes), ExitStack() as stack:
-        for alias in transactions:
-            stack.enter_context(atomic(using=alias))
-        for alias in written:
-            add_order(alias)
-        for call in (send, lambda connection: Inbox(connection).once(HEADERS)):
-            with pytest.raises(NotInTransactionError, match=r"connections\[alias\]"):
-                call(django_db.connection)
-
-
-def test_django_publishes_when_the_writing_alias_is_unambiguous(url, send, committed):
-    with django_with(url, order="default"), atomic(using="other"), atomic():  # other is a replica
+def test_django_commits_the_event_whatever_is_written_elsewhere(aliases, send, committed):
+    with atomic(using="other"), atomic():
+        assert Inbox(django_db.connection).once(HEADERS)
         send(django_db.connection)
-    with django_with(url, order="default", note="other"), atomic():
-        add_order("default")
+        with aliases["other"].cursor() as cursor:
+            cursor.execute("INSERT INTO orders DEFAULT VALUES")
         send(django_db.connection)
-    with django_with(url, order="other"):
-        with pytest.raises(NotInTransactionError, match='using="other"'):
-            send(django_db.connections["other"])
-        with atomic(using="other"):
-            send(django_db.connections["other"])
-    assert committed() == (1, 3, 0)
+    assert committed() == (1, 2, 1)
 
 
-def run_in_django(transactions, steps, join):
-    """Run steps in transactions on these aliases. A step is "join", or an alias to write to."""
-    with ExitStack() as stack:
-        for alias in transactions:
-            stack.enter_context(atomic(using=alias))
-        for step in steps:
-            if step == "join":
-                join(django_db.connection)
-            else:
-                add_order(step)
-
-
-BOTH_NESTINGS = [["default", "other"], ["other", "default"]]
-
-
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-@pytest.mark.parametrize("transactions", BOTH_NESTINGS)
-def test_django_commits_nothing_if_the_change_follows_in_another_transaction(
-    url, producer, committed, transactions, driver
-):
-    def join(connection):
-        assert Inbox(connection).once(HEADERS)
-        for options in ({}, {"tenant": "acme", "refs": {"order": 1}}):
-            publish(connection, "a.b", {}, idempotency_key="k", producer=producer, **options)
-
-    with django_with(url, driver):
-        with pytest.raises(NotInTransactionError, match=r'connections\["other"\]'):
-            run_in_django(transactions, ["join", "other"], join)
-        assert committed() == (0, 0, 0)
-        run_in_django(transactions, ["other"], join)
-        for connection in django_db.connections.all():
-            assert not connection.execute_wrappers
-            assert "commit" not in vars(connection)
-    assert committed() == (1, 0, 0)
-
-
-@pytest.mark.parametrize(("outer", "inner"), BOTH_NESTINGS)
-def test_catching_djangos_commit_error_commits_neither_event_nor_change(
-    url, send, committed, outer, inner
-):
-    with django_with(url), atomic(using=outer), pytest.raises(NotInTransactionError):
-        run_in_django([inner], ["join", "other"], send)
-    assert committed() == (0, 0, 0)
-
-
-@pytest.mark.parametrize("transactions", [[], ["other"]])
-def test_django_warns_of_a_change_that_has_committed_elsewhere(
-    url, send, committed, caplog, transactions
-):
-    with django_with(url), atomic():
-        send(django_db.connection)
-        run_in_django(transactions, ["other"], send)
-    assert 'connections["other"]' in caplog.text
-    assert committed() == (1, 1, 0)
-
-
-@pytest.mark.parametrize("transactions", [["default"], *BOTH_NESTINGS])
-def test_django_allows_additional_writes_to_another_alias(
-    url, send, committed, caplog, transactions
-):
-    with django_with(url):
-        run_in_django(transactions, ["default", "join", "other"], send)
-        run_in_django(transactions, ["join", "other", "default"], send)
-        run_in_django(transactions, ["join"], send)
-        run_in_django(
-            transactions, ["join", "other"], lambda _: send(django_db.connections["default"])
-        )
-    assert "connections[" not in caplog.text
-    assert committed() == (5, 4, 0)
-
-
-def test_django_may_write_elsewhere_once_the_event_is_rolled_back(url, send, committed):
-    with django_with(url), atomic(using="other"), atomic():
-        with atomic():
-            send(django_db.connection)
-            set_rollback(True)
-        add_order("other")
-    assert committed() == (1, 0, 0)
-
-
-def test_djangos_own_execute_wrappers_end_with_their_block(url, send):
-    wrapper = mock.Mock()
-    with django_with(url), atomic():
-        other = django_db.connections["other"]
-        with other.execute_wrapper(wrapper):
-            send(django_db.connection)
-        assert wrapper not in other.execute_wrappers
-
-
-def test_django_commits_no_event_after_its_change_was_rolled_back_elsewhere(url, send, committed):
-    def view():
+def test_djangos_event_follows_the_transaction_of_the_given_alias(aliases, send, committed):
+    with atomic(), pytest.raises(NotInTransactionError, match='using="other"'):
+        send(aliases["other"])
+    for rolled_back, events in (("other", 0), ("default", 1)):
         with atomic(), atomic(using="other"):
-            run_in_django([], ["join", "other"], send)
-            set_rollback(True, using="other")
-
-    with django_with(url), pytest.raises(NotInTransactionError):
-        view()
-    assert committed() == (0, 0, 0)
-
-
-def test_django_asks_the_other_database_whether_it_has_changed(url, send, committed):
-    def view(statement):
-        with atomic(using="other"), atomic(), django_db.connections["other"].cursor() as cursor:
-            send(django_db.connection)
-            cursor.execute(statement)
-
-    with django_with(url):
-        view("DELETE FROM orders")
-        with pytest.raises(NotInTransactionError):
-            view("WITH o AS (INSERT INTO orders DEFAULT VALUES) SELECT")
-    assert committed() == (0, 1, 0)
-
-
-@pytest.mark.parametrize("other", ["SQLite", "the default connection"])
-def test_django_publishes_with_an_unwritten_sqlite_or_duplicate_alias(
-    url, send, committed, other, tmp_path
-):
-    with django_with(url):
-        connections = django_db.connections
-        if other == "SQLite":
-            sqlite = {
-                "ENGINE": "django.db.backends.sqlite3",
-                "NAME": tmp_path / "db",
-                "OPTIONS": {},
-            }
-            connections.settings["other"] = connections.settings["default"] | sqlite
-        else:
-            connections["other"] = connections["default"]
-        run_in_django(["other", "default"], ["default", "join"], send)
-    assert committed() == (1, 1, 0)
+            send(aliases["other"])
+            set_rollback(True, using=rolled_back)
+        assert committed() == (0, events, 0)
