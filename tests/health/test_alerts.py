@@ -140,8 +140,11 @@ def waits(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
 
 
 def pause(conn: Connection[Any], sub: UUID, why: str | None = "it answered 410 Gone") -> None:
-    change = "UPDATE webhook_subscriptions SET state = %s, paused_reason = %s WHERE id = %s"
-    conn.execute(change, ("paused" if why else "active", why, sub))
+    conn.execute(
+        "UPDATE webhook_subscriptions SET state = %s, paused_reason = %s, stop_cause = 'gone'"
+        " WHERE id = %s",
+        ("paused" if why else "active", why, sub),
+    )
 
 
 def paused(conn: Connection[Any], sub: UUID, _: str) -> RandomFaults:

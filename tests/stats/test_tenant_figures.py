@@ -48,7 +48,8 @@ def test_paused_tenant_has_no_queue_alert_but_its_paused_subscription_alerts(rec
     standing = backlog.read_backlog(records.conn)
     assert (standing.held, standing.oldest_due_at) == (1, None)
     records.conn.execute(
-        "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now()"
+        "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now(),"
+        " stop_cause = 'operator'"
     )
     assert AlertKind.SUBSCRIPTION_PAUSED in kinds()
 

@@ -63,7 +63,7 @@ def page_paths(records: Records) -> PagePaths:
     (held,) = records.deliveries(paused.id)
     records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'HTTP 410',"
-        " paused_at = fencepost_now() WHERE id = %s",
+        " stop_cause = 'gone', paused_at = fencepost_now() WHERE id = %s",
         (paused.id,),
     )
     add_hour(records, sub.id)
