@@ -15,6 +15,8 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
+from fencepost import pydantic_dumps
+
 log = logging.getLogger(__name__)
 
 
@@ -43,7 +45,7 @@ def advice(value: Any, sent: object) -> str | None:  # noqa: ANN401 - of any lib
     # This runs the application's serializers, whose failure must not stop the event.
     with suppress(Exception):
         if dataclasses.is_dataclass(value):
-            found = _find_in_dataclass(value)
+            found = _find_in_dataclass(value, sent)
             fix = f'pass TypeAdapter({name}).dump_python(value, mode="json", by_alias=True)'
         elif hasattr(value, "model_dump"):
             found = _find_renamed(sent, value.model_dump(mode="json", by_alias=True))
@@ -64,12 +66,15 @@ def advice(value: Any, sent: object) -> str | None:  # noqa: ANN401 - of any lib
     return None
 
 
-def _find_in_dataclass(value: object) -> _Alias | None:
-    """Look only at the class's own fields, since their values are encoded one by one."""
+def _find_in_dataclass(value: object, sent: object) -> _Alias | None:
     kind = type(value)
-    if kind not in _dataclass_aliases and (pydantic := sys.modules.get("pydantic")):
+    if pydantic_dumps.has_rules(kind):
+        dump = pydantic_dumps.adapter_for(kind).dump_python
+        return _find_renamed(sent, dump(value, mode="json", by_alias=True))
+    # Look only at the class's own fields, since their values are encoded one by one.
+    if kind not in _dataclass_aliases and "pydantic" in sys.modules:
         _dataclass_aliases[kind] = None  # stays if Pydantic cannot describe the class
-        dump = pydantic.TypeAdapter(kind).dump_python
+        dump = pydantic_dumps.adapter_for(kind).dump_python
         names = dict.fromkeys(dump(value, by_alias=False, warnings=False))
         aliases = dict.fromkeys(dump(value, by_alias=True, warnings=False))
         _dataclass_aliases[kind] = _find_renamed(names, aliases)

@@ -17,7 +17,7 @@ from itertools import accumulate
 from typing import Any, Final, NoReturn, TypeAlias
 from uuid import UUID
 
-from fencepost import aliases
+from fencepost import aliases, pydantic_dumps
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, PayloadMismatchError
 from fencepost.text import escape_to_one_line
@@ -390,11 +390,13 @@ def _to_json_value(value: object) -> object:
 
 def _structured_value_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        if pydantic_dumps.has_rules(type(value)):
+            return pydantic_dumps.dump_dataclass(value, _to_json_value)
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
     if isinstance(value, Mapping):
         return dict(value)
     if hasattr(type(value), "model_dump"):  # a Pydantic 2 model
-        return value.model_dump(mode="json")
+        return pydantic_dumps.dump_model(value)
     if hasattr(type(value), "__fields__") and hasattr(value, "json"):  # a Pydantic 1 model
         return json.loads(value.json())
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")

@@ -1,0 +1,120 @@
+"""A payload holds what Pydantic itself would dump, and all the columns of a SQLModel row."""
+
+import json
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import pydantic
+import pytest
+import sqlmodel
+from django.utils.functional import lazystr
+from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
+
+from fencepost import InvalidInputError
+from fencepost.events import JSON_CONTENT_TYPE, encode_payload
+
+CARD = "4111111111111111"
+NOON = datetime(2027, 1, 2, 12, tzinfo=UTC)
+Masked = Annotated[str, PlainSerializer(lambda card: card[-4:], when_used="json")]
+
+
+def sent(payload):
+    return json.loads(encode_payload(payload, JSON_CONTENT_TYPE))
+
+
+@dataclass
+class Plain:
+    data: Any
+
+
+class Envelope(BaseModel):
+    data: Any
+
+
+@pytest.mark.parametrize("decorate", [pydantic.dataclasses.dataclass, dataclass])
+def test_dataclass_is_sent_as_pydantic_dumps_it(decorate):
+    @decorate
+    class Excluding:
+        card: Annotated[str, Field(exclude=True)] = CARD
+
+    @decorate
+    class WithMethod:
+        card: str = CARD
+
+        @field_serializer("card")
+        def mask(self, card):
+            return card[-4:]
+
+    @decorate
+    class WithAnnotation:
+        cards: tuple[Masked | None, ...] = (CARD,)
+
+    @dataclass
+    class Child(WithMethod):
+        amount: int = 7
+
+    for kind in (Excluding, WithMethod, WithAnnotation, Child):
+        expected = TypeAdapter(kind).dump_python(kind(), mode="json")
+        assert CARD not in json.dumps(expected)
+        assert sent(kind()) == expected
+        assert sent(Plain([kind()])) == {"data": [expected]}
+
+
+def test_plain_dataclass_without_such_rules_keeps_its_bytes():
+    class Card(BaseModel):
+        number: Masked = CARD
+
+    @dataclass
+    class Payment:
+        amount: Annotated[int, Field(gt=0)]
+        at: datetime
+        card: Card
+
+    assert sent(Payment(7, NOON, Card())) == {
+        "amount": 7,
+        "at": "2027-01-02T12:00:00+00:00",
+        "card": {"number": "1111"},
+    }
+
+
+def test_pydantic_dataclass_may_hold_a_value_that_only_we_can_encode():
+    @pydantic.dataclasses.dataclass
+    class Note:
+        text: Any
+
+    assert sent(Note(lazystr("paid"))) == {"text": "paid"}
+
+
+class Bill(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    amount: int
+
+
+@pytest.fixture
+def session():
+    engine = sqlmodel.create_engine("sqlite://")
+    Bill.__table__.create(engine)
+    with sqlmodel.Session(engine) as session:
+        yield session
+    engine.dispose()
+
+
+def test_row_that_a_commit_has_expired_is_sent_with_its_values(session):
+    session.add(bill := Bill(amount=1999))
+    values = {"id": 1, "amount": 1999}
+    for payload, expected in (
+        (bill, values),
+        (Plain(bill), {"data": values}),
+        (Envelope(data={"bills": [bill]}), {"data": {"bills": [values]}}),
+    ):
+        session.commit()
+        assert sent(payload) == expected
+
+
+def test_expired_row_without_a_session_is_refused(session):
+    session.add(bill := Bill(amount=1999))
+    session.commit()
+    session.close()
+    with pytest.raises(InvalidInputError, match=r"Bill has expired columns.*refresh"):
+        sent(bill)
