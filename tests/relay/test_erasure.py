@@ -1,12 +1,16 @@
 """Removing a tenant or erasing an event also deletes its rows in the sources."""
 
 import json
+import re
 from datetime import timedelta
+from pathlib import Path
 from uuid import uuid4
 
 import psycopg
 import pytest
 
+from fencepost import testing
+from fencepost.producer import Producer
 from fencepost.store.relay import erasures
 from fencepost.worker.relay import reader
 from support.commands import Commands
@@ -270,3 +274,19 @@ def test_a_waiting_row_is_erased_durably(app, ours, relay, fencepost, monkeypatc
     remove(fencepost)
     ours.tidy(relay)
     assert app.conn.execute("TABLE commits").fetchall() == [("local",)]
+
+
+def test_further_columns_are_ignored_whatever_their_names(app, ours, relay, fencepost, keyring):
+    statements = "".join(path.read_text() for path in Path(erasures.__file__).parent.glob("*.sql"))
+    names = set(re.findall(r"[a-z_]+", re.sub(r"--.*", "", statements)))
+    names -= {"ctid", "tableoid", "xmin", "xmax"}
+    additions = ", ".join(f'ADD IF NOT EXISTS "{name}" point' for name in names)
+    app.conn.execute(f"ALTER TABLE fencepost_outbox {additions}")
+    ids = [app.insert(tenant=tenant) for tenant in ("acme", "globex")]
+    assert len(testing.published(app.conn, producer=Producer(keyring, to_outbox=True))) == 2
+    ours.tidy(relay)
+    assert ours.event_ids() == ids
+    remove(fencepost)
+    ours.tidy(relay)
+    assert ids_in(app) == {ids[1]}
+    assert relay.current_status().problem is None

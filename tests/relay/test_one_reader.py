@@ -41,6 +41,10 @@ def beat(side, relay):
     side.drain(relay)
 
 
+def has_deletions_warning(relay):
+    return any("deletions" in warning for warning in relay.current_status().warnings)
+
+
 @contextmanager
 def running(side, relay):
     stop = threading.Event()
@@ -206,7 +210,7 @@ def test_rows_deleted_while_the_relay_was_stopped_are_reported(
     ours.drain(failing := ours.take_over(relay))
     app.conn.execute("ALTER TABLE away RENAME TO fencepost_outbox")
     ours.drain(successor := ours.take_over(failing))
-    assert bool(successor.current_status().problem) == is_deleted
+    assert has_deletions_warning(successor) == is_deleted
 
 
 @pytest.mark.usefixtures("relay")
@@ -278,7 +282,10 @@ def test_commands_reject_a_second_reader_but_allow_renaming_a_source(
         fencepost.run("apply", "-f", file, "--prune")
 
 
-def test_only_deletes_by_another_client_are_reported(app, ours, monkeypatch):
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_deletes_by_another_client_are_a_warning_and_no_failure(
+    app, ours, monkeypatch, is_rolled_back
+):
     def wait_for_statistics(deleted):
         eventually(lambda: beat(ours, relay) or app.conn.execute(DELETED).fetchone() == (deleted,))
         beat(ours, relay)
@@ -293,17 +300,22 @@ def test_only_deletes_by_another_client_are_reported(app, ours, monkeypatch):
     settle()
     app.insert()
     wait_for_statistics(1)
-    assert relay.current_status().problem is None
+    assert not has_deletions_warning(relay)
     for deleted in (2, 3):  # before PostgreSQL 15, detection needs two deletes
         settle()
-        with Application(app.url, create=False) as job:
+        with (
+            Application(app.url, create=False) as job,
+            job.conn.transaction(force_rollback=is_rolled_back),
+        ):
             job.insert()
             job.conn.execute("DELETE FROM fencepost_outbox")
         wait_for_statistics(deleted)
-    assert "something else" in relay.current_status().problem
+    assert has_deletions_warning(relay)
+    ours.report(relay)
+    assert not ours.source().needs_attention
     ours.clock.skipped += 600
     ours.drain(relay)
-    assert relay.current_status().problem is None
+    assert not has_deletions_warning(relay)
 
 
 def test_a_badge_fits_in_an_application_name():

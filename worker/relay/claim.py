@@ -21,6 +21,11 @@ _REPORT_FOR_SECONDS: Final = 600.0
 _LINGER_EVERY_SECONDS: Final = 15.0
 # In older versions, an idle backend can report its last changes at any later time.
 _PUNCTUAL_STATISTICS_VERSION: Final = 150000
+_DELETED_WARNING: Final = (
+    "its statistics count deletions by something else in the last ten minutes; unless those were"
+    " rolled back or of rows already sent, look for a cleanup job or another installation that"
+    " reads this table"
+)
 _UPDATED_WARNING: Final = (
     "something else has updated its rows in the last ten minutes; unless a producer did so before"
     " its commit, look for another installation that reads this table"
@@ -56,7 +61,7 @@ class TableClaim:
         self._shared_at = (
             -math.inf if lease.shared_ago is None else self._clock() - lease.shared_ago
         )
-        self._updated_at = -math.inf
+        self._hinted_at: dict[str, float] = {}  # by warning
         self._renewed_at = -math.inf
         self._lingered_at = -math.inf
 
@@ -73,10 +78,9 @@ class TableClaim:
 
     @property
     def warnings(self) -> list[str]:
-        """Others' updates lose no row, and may be a producer's own."""
-        if self._clock() >= self._updated_at + _REPORT_FOR_SECONDS:
-            return []
-        return [_UPDATED_WARNING]
+        """What the statistics hint at. They also count changes that lose no row."""
+        since = self._clock() - _REPORT_FOR_SECONDS
+        return [warning for warning, at in self._hinted_at.items() if at > since]
 
     def count_known_deletions(self) -> tuple[str, float] | None:
         """Return the server's run, and the most deletions that its statistics may show by now."""
@@ -137,7 +141,7 @@ class TableClaim:
 
     def _look(self, outbox: SourceOutboxTable) -> readers.Sighting:
         # Lingering delays rows, so a relay that is under way needs a reason.
-        changed_at = max(self._shared_at, self._updated_at)
+        changed_at = max([self._shared_at, *self._hinted_at.values()])
         has_reason = changed_at > self._lingered_at + _LINGER_EVERY_SECONDS
         lingers = self._is_pooled and (self._since is None or not self.is_granted or has_reason)
         if lingers:
@@ -154,9 +158,9 @@ class TableClaim:
         ours = self._rows_changed
         times = {"now": seen.now / 1000, "busy_since": busy_since}
         if self._deletions.shows_others(total=seen.deleted, ours=ours["DELETE"], **times):
-            self._shared_at = self._clock()
+            self._hinted_at[_DELETED_WARNING] = self._clock()
         if self._updates.shows_others(total=seen.updated, ours=ours["UPDATE"], **times):
-            self._updated_at = self._clock()
+            self._hinted_at[_UPDATED_WARNING] = self._clock()
 
     def _give_way(self) -> None:
         self.is_granted = False

@@ -20,7 +20,8 @@ RETURNING CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_confi
 -- A row that reuses an idempotency key is left out, because it would not become an event.
 SELECT event_id::text, event_type, tenant, content_type, refs::text, subscription::text,
        convert_to(payload, 'UTF8'), binary_payload, encrypted
-  FROM (SELECT *, row_number() OVER (PARTITION BY tenant, idempotency_key ORDER BY id) AS use
+  FROM (SELECT id, event_id, event_type, tenant, content_type, refs, subscription, payload, binary_payload, encrypted,
+               idempotency_key, row_number() OVER (PARTITION BY tenant, idempotency_key ORDER BY id) AS use
           FROM {schema}.fencepost_outbox) o
  WHERE (%(tenant)s::text IS NULL OR tenant = %(tenant)s) AND (idempotency_key IS NULL OR use = 1)
  ORDER BY id
@@ -61,12 +62,15 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place,
               sum(o.size) OVER oldest - o.size AS before,
               count(*) OVER () AS count
-         FROM (SELECT o.*, coalesce(octet_length(o.payload), 0)::bigint + coalesce(octet_length(o.binary_payload), 0)
-                           + coalesce({encrypted_size}, 0) + coalesce(octet_length(o.event_type), 0)
-                           + coalesce(octet_length(o.tenant), 0)
-                           + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
-                           + coalesce(octet_length(o.refs::text), 0)
-                           + least(coalesce(octet_length(o.traceparent), 0), 9000) AS size
+         -- The table may have further columns, of any name.
+         FROM (SELECT o.id, o.event_id, o.published_at, o.event_type, o.tenant, o.content_type, o.idempotency_key, o.refs,
+                      o.subscription, o.traceparent, o.payload, o.binary_payload, o.encrypted,
+                      coalesce(octet_length(o.payload), 0)::bigint + coalesce(octet_length(o.binary_payload), 0)
+                      + coalesce({encrypted_size}, 0) + coalesce(octet_length(o.event_type), 0)
+                      + coalesce(octet_length(o.tenant), 0)
+                      + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
+                      + coalesce(octet_length(o.refs::text), 0)
+                      + least(coalesce(octet_length(o.traceparent), 0), 9000) AS size
                  FROM ({rows_query}
                       ) o) o
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
