@@ -24,7 +24,7 @@ from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history import old_records
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.relay import erasures, refusals
-from fencepost.store.sending import workers
+from fencepost.store.sending import fanout, workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import dead_groups, rollups
@@ -44,7 +44,10 @@ OLD_RECORDS_PASS_SECONDS: Final = 6 * 3600.0
 
 
 class DeleteExpiredRecordsStep:
-    """Deletes expired idempotency keys, old mail, old incidents and the like. Safe in parallel."""
+    """Deletes expired idempotency keys, old mail, old incidents and the like. Safe in parallel.
+
+    It also corrects the times that a fast clock has left in the future.
+    """
 
     def __init__(self, db: ReconnectingDbConnection, *, keep: timedelta) -> None:
         self._db = db
@@ -67,6 +70,7 @@ class DeleteExpiredRecordsStep:
         ]
         has_more: list[bool] = []
         with self._db.borrow() as conn, ExitStack() as tasks:
+            tasks.callback(fanout.correct_future_times, conn)
             for delete in deletes:
                 tasks.callback(lambda each: has_more.append(each(conn)), delete)
         return 0 if any(has_more) else IDLE_POLL_SECONDS

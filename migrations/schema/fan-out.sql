@@ -368,7 +368,8 @@ CREATE FUNCTION webhook_recipients(event_ids uuid[]) RETURNS TABLE(place integer
     AS $$
 WITH
 events AS MATERIALIZED (
-    SELECT i.place::integer, e.*
+    -- An edit that is dated after now was made while the clock was fast. It is already in force.
+    SELECT i.place::integer, e.*, fencepost_now() AS now
       FROM unnest((SELECT event_ids)) WITH ORDINALITY AS i(id, place)
      CROSS JOIN LATERAL (SELECT e.event_type, e.tenant, e.only_subscription_id AS addressee, e.created_at, e.node
                            FROM webhook_events e WHERE e.id = i.id OFFSET 0) e
@@ -383,13 +384,13 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
          FROM shared s
         WHERE s.event_type = e.event_type AND s.has_tenant = (e.tenant IS NOT NULL) AND e.addressee IS NULL
-          AND (s.types_since > e.created_at) IS NOT TRUE
+          AND (s.types_since > e.created_at AND s.types_since <= e.now) IS NOT TRUE
        UNION ALL
        -- Those whose types have changed since. A closed range, and no condition on the tenant, so that only their index looks cheap.
        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
          FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.former_types
                  FROM webhook_subscriptions s
-                WHERE s.types_since > e.created_at AND s.types_since < 'infinity' AND s.tenant_patterns IS NULL OFFSET 0) s
+                WHERE s.types_since > e.created_at AND s.types_since <= e.now AND s.tenant_patterns IS NULL OFFSET 0) s
         WHERE e.addressee IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
           AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
        UNION ALL
@@ -399,7 +400,8 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
                       s.types_since, s.tenant_patterns
                  FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
         WHERE e.tenant IS NOT NULL AND e.addressee IS NULL AND s.removed_at IS NULL
-          AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
+          AND CASE WHEN s.types_since > e.created_at AND s.types_since <= e.now
+                   THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
                    ELSE e.event_type LIKE ANY (s.tenant_patterns) END
        UNION ALL
        -- The one that the event is addressed to, whatever its types. A test has one attempt, and reaches it even if it is off.
@@ -409,9 +411,9 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
                  FROM webhook_subscriptions s WHERE s.id = e.addressee OFFSET 0) s
         WHERE e.addressee IS NOT NULL AND s.removed_at IS NULL
           AND ((s.off_at <= e.created_at) IS NOT TRUE OR fencepost_is_test(e.event_type))) s
- WHERE s.created_at <= e.created_at
+ WHERE (s.created_at <= e.created_at OR s.created_at > e.now)
    AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
-   AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
+   AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at OR s.tenant_since > e.now)
    AND CASE WHEN s.tenant <> '*' AND e.event_type = ANY (ARRAY(
             SELECT t.name FROM webhook_event_types t WHERE t.internal OR t.feature IS NOT NULL))
             THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END

@@ -321,6 +321,26 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_keep_bodies() FROM PUBLIC;
 
 
+-- Moves back the times that a fast clock left in the future. Once reached, they would keep events from endpoints.
+CREATE FUNCTION webhook_correct_future_times() RETURNS void
+    LANGUAGE sql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+-- The true time is unknown. Take one before every event that waits, or whose transaction is about to commit.
+WITH t AS MATERIALIZED (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 minute' AS early FROM webhook_outboxes o)
+UPDATE webhook_subscriptions s
+   SET created_at = CASE WHEN s.created_at > fencepost_now() THEN (SELECT early FROM t) ELSE s.created_at END,
+       types_since = CASE WHEN s.types_since > fencepost_now() THEN (SELECT early FROM t) ELSE s.types_since END,
+       tenant_since = CASE WHEN s.tenant_since > fencepost_now() THEN (SELECT early FROM t) ELSE s.tenant_since END
+ WHERE greatest(s.created_at, s.types_since, s.tenant_since) > (SELECT fencepost_now());
+
+-- A finished discard must not take events that are yet to be published.
+UPDATE webhook_discard_rules SET until = fencepost_now() WHERE state = 'DONE' AND until > fencepost_now();
+$$;
+REVOKE ALL ON FUNCTION webhook_correct_future_times() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_correct_future_times() TO fencepost_worker;
+
+
 -- Refuses a tenant's change of URL that would redirect deliveries from before the subscription was its own.
 CREATE FUNCTION webhook_refuse_redirect() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER

@@ -148,7 +148,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
             "webhook_mark_copies", "webhook_take_report", "webhook_take_edits",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
-            "webhook_prune_tokens",
+            "webhook_prune_tokens", "webhook_correct_future_times",
             "webhook_relay_events", "webhook_drop_unfinished_index",
         },
         "producer": {

@@ -2,7 +2,8 @@
 -- The cost of evaluating a rule does not depend on the number of deliveries.
 
 -- name: is_evaluation_due
-SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alerts_evaluated e
+-- The last evaluation is in the future if the clock has been set back since.
+SELECT e.at IS NULL OR e.at > fencepost_now() OR fencepost_now() - e.at >= %(interval)s FROM webhook_alerts_evaluated e
 
 -- name: try_lock_for_evaluation
 -- Take the lock in a statement of its own, so that later statements see what the previous lock holder committed.

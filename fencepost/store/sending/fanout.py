@@ -494,3 +494,8 @@ def listen_for_notifications(conn: Connection[Any]) -> None:
 def stop_listening(conn: Connection[Any]) -> None:
     """Stop listening for producers' notifications."""
     conn.execute("UNLISTEN *")
+
+
+def correct_future_times(conn: Connection[Any]) -> None:
+    """Move back the times of edits that were made while the database's clock was fast."""
+    conn.execute(_SQL.correct_future_times)

@@ -190,3 +190,6 @@ SELECT pg_sequence_last_value('webhook_silent_commits'), f.*,
            %(lease)s, CASE WHEN {is_environment_accepted} THEN %(slots)s::bigint ELSE 0 END,
            %(room)s, %(subscriptions)s, %(rooms)s,
            %(tenant_room)s, %(tenants)s, %(tenant_rooms)s) f;
+
+-- name: correct_future_times
+SELECT webhook_correct_future_times()

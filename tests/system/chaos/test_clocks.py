@@ -46,7 +46,6 @@ def test_deliveries_finish_after_the_database_clock_jumps(
         a = start("a", lease_seconds=1)
         start("b", lease_seconds=1)
         wait_for_workers(db, 2)  # SIGTERM kills a worker that is still starting
-        db.execute("UPDATE webhook_subscriptions SET created_at = created_at - interval '1 day'")
         shop.order()
         receiver.wait_for(1)
         pass_time(db, shift)

@@ -1,0 +1,101 @@
+"""What was done while the database's clock was fast costs no event once the clock is corrected."""
+
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+
+from fencepost.store.health import alerts
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.upkeep import DeleteExpiredRecordsStep
+from fencepost.worker.worker import Worker
+from support.commands import Commands
+from support.factories import pass_time
+from support.receiver import Receiver
+from support.workers import WorkerThread
+
+FAST = 7200
+ADD = ("subscription", "add", "shop", "{url}")
+ACME = ("--tenant", "acme")
+NEW_TYPES = ("subscription", "edit", "shop", "--event-type", "a.*")
+EDITS = {
+    "added": ([], (*ADD, *ACME)),
+    "types changed": ([(*ADD, *ACME, "--event-type", "old.*")], (*NEW_TYPES, *ACME)),
+    "types changed for every tenant": (
+        [(*ADD, "--tenant", "*", "--event-type", "old.*")],
+        (*NEW_TYPES, "--tenant", "*"),
+    ),
+    "turned on": (
+        [(*ADD, *ACME), ("subscription", "turn-off", "shop", *ACME)],
+        ("subscription", "resume", "shop", *ACME),
+    ),
+    "given to a tenant": ([ADD], ("subscription", "edit", "shop", "--set-tenant", "acme")),
+}
+
+
+@pytest.fixture
+def db(records):
+    return records.conn
+
+
+@pytest.fixture
+def commands(environ, db_url):
+    return Commands(environ, db_url)
+
+
+def publish(db):
+    return str(db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')").fetchone()[0])
+
+
+def run_upkeep(db_url):
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+        DeleteExpiredRecordsStep(link, keep=timedelta(days=30))()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reached", [False, True], ids=["at once", "when the clock catches up"])
+@pytest.mark.parametrize("edit", EDITS)
+def test_events_reach_an_endpoint_that_was_edited_under_a_fast_clock(
+    db, db_url, commands, settings, monkeypatch, edit, is_reached
+):
+    before, under_fast_clock = EDITS[edit]
+    with Receiver() as receiver:
+        for command in (*before, None, under_fast_clock):
+            if command is None:
+                pass_time(db, FAST)
+            else:
+                commands.run(*(word.format(url=receiver.url) for word in command))
+        pass_time(db, 0)
+        ids = [publish(db) for _ in range(5)]
+        if is_reached:
+            run_upkeep(db_url)
+            pass_time(db, FAST + 1)
+        monkeypatch.setattr(DeleteExpiredRecordsStep, "__call__", lambda _: 60)
+        with WorkerThread(Worker(settings(db_url))):
+            receiver.wait_for(5, timeout=20)
+    assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(ids)
+    commands.run("verify")
+
+
+def test_discard_under_a_fast_clock_spares_later_events(db, db_url, records, settings):
+    db.execute(
+        "INSERT INTO webhook_discard_rules (id, patterns, since, until, state, started_by, reason)"
+        " VALUES (gen_random_uuid(), '{%}', now() + '1 hour', now() + '2 hours', 'DONE', 'a', 'x')"
+    )
+    run_upkeep(db_url)
+    pass_time(db, 5400)
+    with Receiver() as receiver:
+        records.subscription(url=receiver.url, tenant="acme")
+        id_ = publish(db)
+        with WorkerThread(Worker(settings(db_url))):
+            receiver.wait_for(1)
+    assert receiver.requests[0].header("webhook-id") == id_
+
+
+def test_alerts_are_evaluated_after_the_clock_is_set_back(db):
+    pass_time(db, FAST)
+    with db.transaction():
+        alerts.open_and_close_alerts(db, [])
+    assert not alerts.is_evaluation_due(db)
+    pass_time(db, 0)
+    assert alerts.is_evaluation_due(db)
