@@ -137,6 +137,20 @@ def check_single_line_text(value: object, *, field: str, max_length: int) -> str
     return line
 
 
+def warn_of_lookalike_tenant(tenant: str | None) -> str | None:
+    """Return a warning if a tenant's id has characters that a reader cannot see."""
+    if tenant is None:
+        return None
+    visible = "".join(each for each in tenant if unicodedata.category(each) != "Cf")
+    plain = " ".join(unicodedata.normalize("NFC", visible).split())
+    if plain == tenant:
+        return None
+    return (
+        f"The tenant {tenant!a} only looks like {plain!a}."
+        " Ids are compared exactly, so its events do not reach that tenant's endpoints."
+    )
+
+
 def format_timestamp(moment: datetime) -> str:
     """Format an aware datetime in UTC as ``2026-11-30 16:53:20.123Z`` (RFC 3339 with a space)."""
     text = moment.astimezone(UTC).isoformat(sep=" ", timespec="milliseconds")
@@ -178,7 +192,13 @@ def _domain_to_ascii(domain: str) -> str:
         return domain.lower()
     import idna  # noqa: PLC0415 - producers import this module, and do not need the library
 
-    return idna.encode(domain, uts46=True).decode()
+    try:
+        return idna.encode(domain, uts46=True).decode()
+    except idna.InvalidCodepoint:  # such as an emoji, which some registries allow
+        labels = idna.uts46_remap(domain).split(".")
+        return ".".join(
+            each if each.isascii() else f"xn--{each.encode('punycode').decode()}" for each in labels
+        )
 
 
 def bracket_if_ipv6(host: str) -> str:

@@ -68,7 +68,7 @@ from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
 from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
-from fencepost.text import escape_multiline_text, format_count_with_noun
+from fencepost.text import escape_multiline_text, format_count_with_noun, warn_of_lookalike_tenant
 
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to font files by name, so their names contain a version instead of a content hash.
@@ -160,6 +160,7 @@ def init_app(app: Flask) -> None:
         picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,
         full_name_of=qualified_subscription_name,
+        warn_of_lookalike_tenant=warn_of_lookalike_tenant,
     )
     app.jinja_env.globals.update(framed=is_in_iframe, way_back=portal_return_url)
     app.jinja_env.globals.update(

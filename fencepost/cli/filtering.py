@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from datetime import UTC, timedelta
 from functools import partial
 from typing import Any, Final
 from uuid import UUID
@@ -30,6 +31,8 @@ from fencepost.store.configuration.subscriptions import (
     get_subscription_by_id_or_name,
 )
 from fencepost.store.configuration.tenants import get_tenant
+from fencepost.store.lists import read_database_time
+from fencepost.store.statistics.figures import resolve_time_window
 
 _CHOICES_BY_LIST_FILTER: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),
@@ -117,10 +120,26 @@ def build_filter_and_limit_nodes(
         )
         raise click.BadParameter(str(error), param_hint=hint) from error
     _check_tenants_exist(db, scope.tenant, is_strict=is_strict)
+    if not options.get("with_retrying"):  # whose two bounds apply to different times
+        note_if_period_is_empty(db, scope)
     choose_nodes_to_query(
         db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"]
     )
     return ops.deliveries.fill_derived_filter_fields(db, scope)
+
+
+def note_if_period_is_empty(db: Session, scope: DeliveryFilter) -> None:
+    """Say so if --from and --to leave no time. That is no error, since a script may mean it."""
+    if scope.since is None:
+        return
+    now = read_database_time(db.conn)
+    window = resolve_time_window(db.conn, scope.since, scope.until)
+    if window.since >= min(window.until, now):
+        day = min(window.since, now).astimezone(UTC).date()
+        print_to_stderr(
+            "The period is empty: --from must be in the past, and earlier than --to. A date means"
+            f" its first moment in UTC, so for one day type: --from {day} --to {day + timedelta(1)}"
+        )
 
 
 def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:

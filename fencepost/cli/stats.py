@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from fencepost import operations as ops
+from fencepost.cli.filtering import note_if_period_is_empty
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import open_snapshot_session
 from fencepost.cli.terminal import (
@@ -73,6 +74,7 @@ def stats_command(
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with open_snapshot_session() as db:
+        note_if_period_is_empty(db, window)
         run_on_nodes = ops.statistics.make_node_query_runner(db, tenant)
         sub = (
             None

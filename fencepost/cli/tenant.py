@@ -26,6 +26,7 @@ from fencepost.cli.terminal import (
     print_json,
     print_name_value_lines,
     print_table,
+    print_tenant_warnings,
     print_to_stderr,
     require_typed_confirmation,
     yes_option,
@@ -130,6 +131,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         for t in tenants
     ]
     print_table(columns, [row[: len(columns)] for row in rows])
+    print_tenant_warnings(*(each.id for each in tenants))
 
 
 @tenant_command.command("show", examples=("fencepost tenant show acme",))
@@ -154,6 +156,7 @@ def show(tenant: str, *, as_json: bool) -> None:
     print_name_value_lines(
         {name.replace("_", " "): capped.get(value, value) for name, value in display_fields.items()}
     )
+    print_tenant_warnings(tenant)
     if subs.rows:
         click.echo()
         rows = [

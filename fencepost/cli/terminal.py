@@ -18,6 +18,7 @@ from fencepost.text import (
     escape_multiline_text,
     escape_to_one_line,
     format_timestamp,
+    warn_of_lookalike_tenant,
 )
 
 CallableT = TypeVar("CallableT", bound=Callable[..., Any])
@@ -94,6 +95,13 @@ def print_table_with_tenant_column(
             columns = (*columns, name)
             rows = [(*row, value) for row, value in zip(rows, values, strict=True)]
     print_table(columns, rows)
+    print_tenant_warnings(*tenants)
+
+
+def print_tenant_warnings(*tenants: str | None) -> None:
+    """Warn once of each of these tenants that looks like another."""
+    for warning in filter(None, map(warn_of_lookalike_tenant, dict.fromkeys(tenants))):
+        print_to_stderr(f"Warning: {warning}")
 
 
 def print_name_value_lines(facts: Mapping[str, object]) -> None:

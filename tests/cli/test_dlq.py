@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pty
+import re
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 from unittest.mock import Mock
 
@@ -292,3 +295,24 @@ def test_a_replay_mentions_waiting_retries_and_can_include_them(fencepost, recor
 @pytest.mark.parametrize("action", ["replay", "discard"])
 def test_a_bulk_action_for_a_mistyped_tenant_fails(fencepost, action):
     assert "no tenant" in fencepost.run("dlq", action, "--tenant=acmee", "--yes", status=1).stderr
+
+
+def test_empty_period_is_named_with_one_that_selects_its_day(fencepost, records):
+    sub = records.subscription()
+    records.dead(sub.id, 4)
+    day = records.value("SELECT (max(dead_at) AT TIME ZONE 'UTC')::date FROM webhook_deliveries")
+    advice = f"--from {day} --to {day + timedelta(1)}"
+    for command in (
+        ("dlq", "replay", "--yes"),
+        ("dlq", "discard", "--yes", "--reason", "old"),
+        ("dlq", "list"),
+        ("delivery", "list"),
+        ("stats",),
+        ("subscription", "backfill", str(sub.id), "--yes"),
+    ):
+        said = fencepost.run(*command, "--from", str(day), "--to", str(day)).stderr
+        assert re.search(f"period is empty.*{advice}", said), command
+    assert "period is empty" in fencepost.run("dlq", "list", "--from", "2999-01-01").stderr
+    advised = fencepost.run("dlq", "replay", "--dry-run", "--json", *advice.split())
+    assert "period is empty" not in advised.stderr
+    assert json.loads(advised.stdout)["eligible"] == 4

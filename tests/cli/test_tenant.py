@@ -41,3 +41,18 @@ def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
     assert fencepost.json("tenant", "list", "--removed")["data"][0]["state"] == "removed"
     created = fencepost.json("tenant", "create", "acme")
     assert (created["state"], created["rate_limit_per_second"]) == ("active", None)
+
+
+@pytest.mark.parametrize("tenant", ["acme ", " acme", "acme\u00a0", "ac\u200bme"])
+def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant):
+    fencepost.run(*ADD, "--tenant", "acme")
+    assert "only looks like" not in fencepost.run("tenant", "list").stderr
+    published = fencepost.run("publish", "a.b", "--data", "{}", "--tenant", tenant)
+    fencepost.run("tenant", "create", tenant)
+    for result in (
+        published,
+        fencepost.run("event", "show", published.stdout.strip()),
+        fencepost.run("tenant", "list"),
+        fencepost.run("tenant", "show", tenant),
+    ):
+        assert f"{tenant!a} only looks like 'acme'" in result.stderr

@@ -648,6 +648,7 @@ def test_a_refused_login_is_reported_although_the_server_hangs_up(inbox):
 
 def test_a_domain_is_encoded_by_idna_2008():
     assert check_email_address("Ops@Faß.example", field="to") == "Ops@xn--fa-hia.example"
+    assert check_email_address("ops@I❤.example", field="to") == "ops@xn--i-7iq.example"
     for domain in ("a\u200db.example", "\ud800.example", "ü..example", "a" * 64 + ".example"):
         with pytest.raises(InvalidInputError):
             check_email_address(f"ops@{domain}", field="to")

@@ -144,3 +144,11 @@ def test_a_removed_tenant_names_the_source_that_its_erasure_waits_for(viewer, re
     records.conn.execute("UPDATE webhook_tenants SET removed_at = now(), erased_at = now()")
     note = part(viewer.get("/tenants/acme").text, "removed")
     assert ("billing" in note, "was erased" in note) == (True, False)
+
+
+@pytest.mark.parametrize(("tenant", "is_marked"), [("acme ", True), ("Café du Nord", False)])
+def test_tenant_that_only_looks_like_another_is_marked(viewer, records, tenant, is_marked):
+    records.dead(records.subscription(tenant=tenant).id, 1)
+    event = records.value("SELECT id FROM webhook_events")
+    for path in ("/tenants", f"/tenants/{tenant}", "/events", f"/events/{event}", "/deliveries"):
+        assert ('data-testid="lookalike"' in viewer.get(path).text) == is_marked, path
