@@ -38,19 +38,22 @@ COMMANDS: Final[Mapping[str, Sequence[str]]] = MappingProxyType(
 class ExampleReceiver:
     """An example receiver with its own database. Fill ``secrets`` before calling ``start``."""
 
-    def __init__(self, name: str, database_url: str, log: Path) -> None:
+    def __init__(
+        self, name: str, database_url: str, log: Path, *, folder: Path = FOLDER, **environ: str
+    ) -> None:
+        self._folder = folder
         self.secrets: list[str] = []
         self._port = free_port()
         self.url = f"http://127.0.0.1:{self._port}/webhooks"
         self.log = log
         self._command = [word.format(port=self._port) for word in COMMANDS[name]]
         self.database_url = database_url
-        self._environ = {"PATH": os.environ["PATH"], "DATABASE_URL": database_url}
+        self._environ = {"PATH": os.environ["PATH"], "DATABASE_URL": database_url, **environ}
         if name == "node":
             self._environ |= node_environ()
         self._process: subprocess.Popen[bytes] | None = None
         tables = subprocess.run(
-            [sys.executable, FOLDER / "tables.py"], check=True, capture_output=True
+            [sys.executable, folder / "tables.py"], check=True, capture_output=True
         ).stdout
         with psycopg.connect(database_url) as conn:
             conn.execute(tables)
@@ -60,7 +63,7 @@ class ExampleReceiver:
         with self.log.open("ab") as output:
             self._process = subprocess.Popen(
                 self._command,
-                cwd=FOLDER,
+                cwd=self._folder,
                 env=self._environ | {"WEBHOOK_SECRETS": " ".join(self.secrets)},
                 stdout=output,
                 stderr=output,
