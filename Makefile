@@ -169,7 +169,7 @@ test-shuffled: needs.slow setup ## each file by itself, its tests in random orde
 test-encrypted: needs.pg15 setup ## connections to PostgreSQL over TLS
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) $(ENCRYPTED)
 
-test-installs: needs.installs setup ## the tutorial and the README, installed from the sdist, from git, and by uv and Poetry
+test-installs: needs.installs setup ## the tutorial and the README, installed with `embedded` alone, from the sdist, from git, and by uv and Poetry
 	$(PYTEST) -m release tests/manual
 
 test-growth: setup ## sixty simulated days, in which no table or index may outgrow what it keeps

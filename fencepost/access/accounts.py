@@ -1,19 +1,10 @@
-"""Roles, token scopes, user names and argon2id password hashing."""
+"""Roles, token scopes and user names."""
 
 from __future__ import annotations
 
-import secrets
-import threading
 import unicodedata
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cache
 from typing import Final
 
-from argon2 import PasswordHasher
-from argon2.exceptions import InvalidHashError, VerificationError
-
-from fencepost.errors import InvalidInputError, OverloadedError
 from fencepost.text import check_single_line_text, escape_to_one_line
 
 USER_ROLES: Final = ("viewer", "operator", "admin")
@@ -48,15 +39,6 @@ MAX_TOKEN_LIFETIME_DAYS: Final = 3650
 DEFAULT_PORTAL_LINK_TTL_SECONDS: Final = 3600
 MAX_PORTAL_LINK_TTL_SECONDS: Final = 7 * 86400
 SESSION_LIFETIME_SECONDS: Final = 12 * 3600
-MIN_PASSWORD_LENGTH: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
-_MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
-
-_PASSWORD_HASHER: Final = PasswordHasher()
-
-# Hashing a password deliberately takes 64 MiB and 0.2 s. Limit how many hashes run and how many
-# wait, so that a flood of logins cannot exhaust the server's memory or threads.
-_RUNNING_HASHES_SEMAPHORE: Final = threading.BoundedSemaphore(2)
-_HASHING_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 
 
 def check_user_name(name: object) -> str:
@@ -86,60 +68,3 @@ def normalize_user_name(name: str) -> str:
     # Replace characters that PostgreSQL cannot store. No valid name contains them.
     storable = folded.replace("\0", "\N{REPLACEMENT CHARACTER}").encode(errors="replace").decode()
     return unicodedata.normalize("NFKC", storable)
-
-
-def hash_password(password: str) -> str:
-    """Validate and hash a new password. Raise OverloadedError if too many hashes are queued."""
-    if len(password) < MIN_PASSWORD_LENGTH:
-        raise InvalidInputError(
-            "password", f"the password must be at least {MIN_PASSWORD_LENGTH} characters long"
-        )
-    if len(_password_to_utf8(password)) > _MAX_PASSWORD_BYTES:
-        raise InvalidInputError(
-            "password", f"the password must be at most {_MAX_PASSWORD_BYTES} bytes long"
-        )
-    with _limit_concurrent_hashing():
-        return _PASSWORD_HASHER.hash(_password_to_utf8(password))
-
-
-def hash_random_password() -> str:
-    """Return the hash of a random password, for an account that only logs in by link."""
-    return hash_password(secrets.token_urlsafe(32))
-
-
-def password_matches(password: str, password_hash: str | None) -> bool:
-    """Check a password. Raise OverloadedError if too many hashes are queued.
-
-    Pass None as the hash of an unknown account: the check then fails, but takes just as long.
-    """
-    # The decoy, which stands in for an unknown account's hash, is slow to compute the first time.
-    # Get it for known accounts too, so that the delay does not reveal which accounts exist.
-    decoy = _decoy_password_hash()
-    too_long = len(_password_to_utf8(password)) > _MAX_PASSWORD_BYTES
-    candidate = b"" if too_long else _password_to_utf8(password)
-    with _limit_concurrent_hashing():
-        try:
-            _PASSWORD_HASHER.verify(password_hash or decoy, candidate)
-        except (VerificationError, InvalidHashError):
-            return False
-    return not too_long and password_hash is not None
-
-
-@contextmanager
-def _limit_concurrent_hashing() -> Iterator[None]:
-    if not _HASHING_QUEUE_SEMAPHORE.acquire(blocking=False):
-        raise OverloadedError("Too many logins right now; try again in a few seconds.")
-    try:
-        with _RUNNING_HASHES_SEMAPHORE:
-            yield
-    finally:
-        _HASHING_QUEUE_SEMAPHORE.release()
-
-
-@cache
-def _decoy_password_hash() -> str:
-    return _PASSWORD_HASHER.hash(secrets.token_hex(16))
-
-
-def _password_to_utf8(password: str) -> bytes:
-    return password.encode("utf-8", "surrogatepass")

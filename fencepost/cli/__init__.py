@@ -5,15 +5,10 @@ from __future__ import annotations
 import io
 import logging
 import sys
-from typing import Final
 
 from fencepost import logs
 from fencepost.local import memory
 from fencepost.local.signals import interrupt_on_signals
-
-_SERVER_EXTRA_PACKAGES: Final = frozenset(
-    {"alembic", "argon2", "click", "flask", "gunicorn", "requests", "rich"} | {"sqlalchemy"}
-)
 
 
 def main() -> None:
@@ -29,7 +24,7 @@ def main() -> None:
         interrupt_on_signals()
         cli(prog_name="fencepost")
     except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] not in _SERVER_EXTRA_PACKAGES:
+        if (error.name or "").partition(".")[0] in {"", "fencepost", *sys.stdlib_module_names}:
             raise
         sys.stderr.write(
             f"fencepost: the command line needs the package {error.name}:"

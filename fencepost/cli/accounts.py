@@ -8,13 +8,8 @@ from operator import attrgetter
 import click
 
 from fencepost import operations as ops
-from fencepost.access.accounts import (
-    MIN_PASSWORD_LENGTH,
-    TOKEN_ROLES,
-    TOKEN_SCOPES,
-    USER_ROLES,
-    hash_password,
-)
+from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES, USER_ROLES
+from fencepost.access.passwords import MIN_PASSWORD_LENGTH, hash_password
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (

@@ -9,7 +9,8 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Final
 
-from fencepost.access.accounts import check_user_name, hash_password, hash_random_password
+from fencepost.access.accounts import check_user_name
+from fencepost.access.passwords import hash_password, hash_random_password
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, SettingsError
 from fencepost.models import User
 from fencepost.operations.context import OperationContext

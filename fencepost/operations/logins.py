@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
-from fencepost.access.accounts import hash_password
+from fencepost.access.passwords import hash_password
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.models import Session, User

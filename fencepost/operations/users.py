@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from uuid import UUID
 
-from fencepost.access.accounts import hash_random_password
+from fencepost.access.passwords import hash_random_password
 from fencepost.models import User
 from fencepost.operations.context import OperationContext
 from fencepost.store.access import accounts, logins

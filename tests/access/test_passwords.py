@@ -7,7 +7,7 @@ import threading
 import pytest
 from argon2 import Type
 
-from fencepost.access import accounts
+from fencepost.access import passwords
 from fencepost.errors import InvalidInputError, OverloadedError
 from support.cheap_hashes import PRODUCTION_HASHER
 from support.factories import HASH, PASSWORD
@@ -15,11 +15,11 @@ from support.factories import HASH, PASSWORD
 
 def test_an_argon2id_hash_matches_only_its_own_password() -> None:
     assert HASH.startswith("$argon2id$")
-    assert accounts.password_matches(PASSWORD, HASH)
-    assert not accounts.password_matches(PASSWORD + " ", HASH)
-    assert not accounts.password_matches(PASSWORD, None)
-    assert not accounts.password_matches("", None)
-    assert not accounts.password_matches(PASSWORD, "not a hash")
+    assert passwords.password_matches(PASSWORD, HASH)
+    assert not passwords.password_matches(PASSWORD + " ", HASH)
+    assert not passwords.password_matches(PASSWORD, None)
+    assert not passwords.password_matches("", None)
+    assert not passwords.password_matches(PASSWORD, "not a hash")
 
 
 def test_hash_parameters_are_the_low_memory_profile_of_rfc_9106() -> None:
@@ -34,21 +34,21 @@ def test_hash_parameters_are_the_low_memory_profile_of_rfc_9106() -> None:
 @pytest.mark.parametrize("password", ["", "short", "x" * 1025, "é" * 513])
 def test_a_too_short_or_too_long_password_is_rejected(password: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        accounts.hash_password(password)
+        passwords.hash_password(password)
     assert caught.value.field == "password"
 
 
 def test_a_huge_or_unencodable_password_fails_to_match_without_an_error() -> None:
-    assert not accounts.password_matches("x" * 1_000_000, HASH)
-    assert not accounts.password_matches("\ud800" * 20, HASH)
+    assert not passwords.password_matches("x" * 1_000_000, HASH)
+    assert not passwords.password_matches("\ud800" * 20, HASH)
 
 
 def test_random_passwords_are_long_and_differ_each_time(monkeypatch):
     # Compare the passwords, because salts make any two hashes differ.
-    monkeypatch.setattr(accounts, "hash_password", lambda password: password)
-    password = accounts.hash_random_password()
+    monkeypatch.setattr(passwords, "hash_password", lambda password: password)
+    password = passwords.hash_random_password()
     assert len(password) >= 32
-    assert password != accounts.hash_random_password()
+    assert password != passwords.hash_random_password()
 
 
 def test_concurrent_hashing_is_limited_and_excess_checks_are_rejected(
@@ -68,13 +68,13 @@ def test_concurrent_hashing_is_limited_and_excess_checks_are_rejected(
                 at_once[0] -= 1
             return True
 
-    assert accounts.password_matches(PASSWORD, HASH)  # creates the decoy hash before the patch
-    monkeypatch.setattr(accounts, "_PASSWORD_HASHER", Slow())
+    assert passwords.password_matches(PASSWORD, HASH)  # creates the decoy hash before the patch
+    monkeypatch.setattr(passwords, "_PASSWORD_HASHER", Slow())
     refused: list[str] = []
 
     def check() -> None:
         try:
-            accounts.password_matches(PASSWORD, HASH)
+            passwords.password_matches(PASSWORD, HASH)
         except OverloadedError as error:
             with lock:
                 refused.append(str(error))
@@ -90,4 +90,4 @@ def test_concurrent_hashing_is_limited_and_excess_checks_are_rejected(
         thread.join(30)
     assert maximum == [2]
     assert len(refused) == 40 - 16
-    assert accounts.password_matches(PASSWORD, HASH)  # all slots are free again
+    assert passwords.password_matches(PASSWORD, HASH)  # all slots are free again

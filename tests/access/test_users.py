@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.access.accounts import hash_password
+from fencepost.access.passwords import hash_password
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import User
 from fencepost.store.access import accounts, logins

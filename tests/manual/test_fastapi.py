@@ -15,7 +15,7 @@ from support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 SPAN = re.compile(r"trace (\w{32}) span (\w{16}) parent (\w{16}) (.+)\n")
-WITHOUT_OUR_SETTINGS = re.compile(r"^(?=alembic |pytest$|python |uvicorn )", re.MULTILINE)
+WITHOUT_OUR_SETTINGS = re.compile(r"^(?=alembic |pytest$|uv run |python |uvicorn )", re.MULTILINE)
 
 
 def ancestors(output, name):

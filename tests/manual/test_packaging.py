@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import urllib.request
-import venv
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,33 +23,11 @@ from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-PRODUCER = """
-import sys
-before = set(sys.modules)
-from fencepost import publish, apublish
-print(*sorted({name.partition('.')[0] for name in set(sys.modules) - before}))
-"""
-
 RESOURCES = """
 import json
 from fencepost.resources import resource_path
 print(json.dumps([str(resource_path(name)) for name in ("templates", "static", "migrations")]))
 """
-
-
-@pytest.fixture(scope="module")
-def producer_env(place: Path, wheel: Path) -> Path:
-    """An environment with nothing but the wheel."""
-    return installed(place / "producer", str(wheel))
-
-
-def installed(folder: Path, what: str) -> Path:
-    """Install into a new environment at the pinned versions, and return its ``bin``."""
-    venv.create(folder, with_pip=True)
-    bin_dir = folder / "bin"
-    pip = [str(bin_dir / "python"), "-m", "pip", "--disable-pip-version-check", "install", "-q"]
-    run([*pip, "-c", str(ROOT / "constraints.txt"), what], cwd=folder)
-    return bin_dir
 
 
 def run(command: Sequence[str], cwd: Path) -> subprocess.CompletedProcess[str]:
@@ -165,34 +142,3 @@ def fetch(url: str) -> str:
     """Return a page's text; a status of 400 or more is an error."""
     with urllib.request.urlopen(url, timeout=30) as answer:  # noqa: S310  # http, and ours
         return str(answer.read().decode(errors="replace"))
-
-
-def test_a_producer_needs_psycopg_and_cryptography_alone(
-    producer_env: Path, tmp_path: Path
-) -> None:
-    listed = run([str(producer_env / "python"), "-m", "pip", "list", "--format=json"], cwd=tmp_path)
-    names = {package["name"].lower().replace("_", "-") for package in json.loads(listed.stdout)}
-    assert names <= {
-        "cffi",
-        "cryptography",
-        "fencepost",
-        "pip",
-        "psycopg",
-        "psycopg-binary",
-        "pycparser",
-        "setuptools",
-        "typing-extensions",
-    }
-    imported = run([str(producer_env / "python"), "-c", PRODUCER], cwd=tmp_path).stdout.split()
-    parts = {name for name in imported if name.startswith("_")} | {"cython_runtime"}
-    others = set(imported) - set(sys.stdlib_module_names) - parts
-    assert others <= {"cryptography", "fencepost", "psycopg", "psycopg_binary", "typing_extensions"}
-
-
-def test_the_command_without_the_server_extra_says_what_is_missing(
-    producer_env: Path, tmp_path: Path
-) -> None:
-    done = attempt([str(producer_env / "fencepost"), "up"], cwd=tmp_path)
-    assert done.returncode != 0
-    assert "pip install 'fencepost[server]'" in done.stderr
-    assert len(done.stderr.splitlines()) == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argon2 import PasswordHasher
 
-from fencepost.access import accounts
+from fencepost.access import passwords
 
-PRODUCTION_HASHER = accounts._PASSWORD_HASHER  # noqa: SLF001 - a test checks the real parameters
-accounts._PASSWORD_HASHER = PasswordHasher(time_cost=1, memory_cost=64, parallelism=1)  # type: ignore[misc]  # noqa: SLF001
+PRODUCTION_HASHER = passwords._PASSWORD_HASHER  # noqa: SLF001 - a test checks the real parameters
+passwords._PASSWORD_HASHER = PasswordHasher(time_cost=1, memory_cost=64, parallelism=1)  # type: ignore[misc]  # noqa: SLF001

@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 
 from psycopg import Connection
 
-from fencepost.access import accounts
+from fencepost.access import passwords
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import User
 from fencepost.store.access import accounts as people
@@ -204,7 +204,7 @@ def refuse(conn, write, when):
 
 ACTOR = "cli root"
 PASSWORD = "correct horse battery"
-HASH = accounts.hash_password(PASSWORD)
+HASH = passwords.hash_password(PASSWORD)
 HERE = "192.0.2.7"
 
 

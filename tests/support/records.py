@@ -15,7 +15,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.access.accounts import hash_password
+from fencepost.access.passwords import hash_password
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import ErrorClass, Lease, Subscription

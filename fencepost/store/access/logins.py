@@ -21,11 +21,8 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.access.accounts import (
-    SESSION_LIFETIME_SECONDS,
-    normalize_user_name,
-    password_matches,
-)
+from fencepost.access.accounts import SESSION_LIFETIME_SECONDS, normalize_user_name
+from fencepost.access.passwords import password_matches
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NotFoundError
 from fencepost.models import Session, User

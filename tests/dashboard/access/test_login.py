@@ -11,7 +11,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.access import accounts
+from fencepost.access import passwords
 from fencepost.dashboard.ui.errors import safe_redirect_path
 from support.factories import stop_time
 from support.records import PASSWORD, Records
@@ -128,8 +128,8 @@ def test_a_login_ends_the_session_that_was_open_in_the_browser(
 def test_login_gets_503_with_retry_after_when_the_hashing_queue_is_full(
     app: Flask, post: Post, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accounts, "_HASHING_QUEUE_SEMAPHORE", threading.BoundedSemaphore(1))
-    with accounts._limit_concurrent_hashing():  # noqa: SLF001 - stands in for a slow concurrent login
+    monkeypatch.setattr(passwords, "_HASHING_QUEUE_SEMAPHORE", threading.BoundedSemaphore(1))
+    with passwords._limit_concurrent_hashing():  # noqa: SLF001 - stands in for a slow concurrent login
         answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     assert answer.status_code == 503
     assert int(answer.headers["Retry-After"]) > 0

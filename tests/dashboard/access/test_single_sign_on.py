@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from fencepost.access import oidc
-from fencepost.access.accounts import hash_password, password_matches
+from fencepost.access.passwords import hash_password, password_matches
 from fencepost.errors import ConflictError
 from fencepost.operations.checks.settings import check_an_admin_has_password, check_openid_provider
 from fencepost.store.access import accounts, logins
