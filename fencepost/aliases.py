@@ -67,7 +67,7 @@ def advice(value: Any, sent: object) -> str | None:  # noqa: ANN401 - of any lib
 
 
 def _find_in_dataclass(value: object, sent: object) -> _Alias | None:
-    kind = type(value)
+    kind: type = type(value)
     if pydantic_dumps.has_rules(kind):
         dump = pydantic_dumps.adapter_for(kind).dump_python
         return _find_renamed(sent, dump(value, mode="json", by_alias=True))

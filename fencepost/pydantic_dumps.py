@@ -15,7 +15,7 @@ def dump_model(model: Any) -> object:  # noqa: ANN401 - Pydantic is not a depend
     return model.model_dump(mode="json")
 
 
-def dump_dataclass(value: object, fallback: Callable[[object], object]) -> object:
+def dump_dataclass(value: Any, fallback: Callable[[object], object]) -> object:  # noqa: ANN401
     """Return the JSON value of a dataclass that ``has_rules``."""
     _load_expired_rows(value)
     dump = adapter_for(type(value)).dump_python

@@ -48,7 +48,7 @@ class GroupCommitter:
         ids: list[UUID | None] = [None] * len(calls)
         try:
             conn = self._ensure_connection()
-            run = connections.join_transaction(conn, in_transaction=False)
+            run = connections.join_transaction(conn, writes_to=None)
             sealed = validate_and_seal_events(
                 run, [call.event for call in calls], producer=self._producer
             )

@@ -32,7 +32,7 @@ from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.installation import checks
 from fencepost.store.publishing import compression, publish
-from fencepost.store.schema import current_revision
+from fencepost.store.schema import current_revision, head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 
 _MAX_NODE_CLOCK_SKEW_SECONDS: Final = 1.0
@@ -125,8 +125,8 @@ def _compare_revision_limits_clock(
             f"its limits differ from those of node {name}, so they accept different events",
             "run: fencepost migrate --all-nodes, with the intended settings",
         )
-    can_compress = min(ours, theirs) >= compression.REVISION
-    if can_compress and bool(compression.read_choice(conn)) != bool(compression.read_choice(other)):
+    are_migrated = min(ours, theirs) >= head_revision()
+    if are_migrated and bool(compression.read_choice(conn)) != bool(compression.read_choice(other)):
         yield warning(
             "compression",
             f"it is on for only one of this node and node {name}",
