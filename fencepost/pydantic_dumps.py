@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
+
+_RULE_PATTERN: Final = re.compile(r"\bexclude=True|\bexclude_if=|\b(Plain|Wrap)Serializer\(")
 
 
 def dump_model(model: Any) -> object:  # noqa: ANN401 - Pydantic is not a dependency
@@ -15,10 +19,11 @@ def dump_model(model: Any) -> object:  # noqa: ANN401 - Pydantic is not a depend
     return model.model_dump(mode="json")
 
 
-def dump_dataclass(value: Any, fallback: Callable[[object], object]) -> object:  # noqa: ANN401
+def dump_dataclass(value: object, fallback: Callable[[object], object]) -> object:
     """Return the JSON value of a dataclass that ``has_rules``."""
     _load_expired_rows(value)
-    dump = adapter_for(type(value)).dump_python
+    kind: type = type(value)
+    dump = adapter_for(kind).dump_python
     try:
         return dump(value, mode="json")
     except ValueError:  # for a class that only we know; Pydantic takes a fallback from 2.11 on
@@ -36,9 +41,15 @@ def has_rules(kind: type) -> bool:
     """Return whether a dataclass is Pydantic's, or has Pydantic omit or rewrite a field."""
     if hasattr(kind, "__pydantic_serializer__"):
         return True
-    with suppress(Exception):
-        return _finds_rule(adapter_for(kind).core_schema, kind)
-    return False
+    try:
+        return _finds_rule(dict(adapter_for(kind).core_schema), kind)
+    except Exception as error:  # Pydantic is not loaded, or cannot describe the class
+        written = repr([(field.type, field.default) for field in fields(kind)])
+        if "pydantic" in sys.modules and _RULE_PATTERN.search(written):
+            raise TypeError(
+                f"{kind.__name__} has Pydantic's rules, which cannot dump it"
+            ) from error
+        return False
 
 
 def _finds_rule(schema: object, kind: type) -> bool:
@@ -47,31 +58,53 @@ def _finds_rule(schema: object, kind: type) -> bool:
     if not isinstance(schema, dict):
         return False
     serializer = schema.get("serialization", {}).get("function")
-    if serializer and not getattr(serializer, "__module__", "").startswith("pydantic"):
+    if serializer and str(getattr(serializer, "__module__", "")).split(".")[0] != "pydantic":
         return True
     if schema.get("serialization_exclude") or schema.get("serialization_exclude_if"):
         return True
-    # Other classes are asked when their values are encoded.
-    return schema.get("cls", kind) is kind and _finds_rule([*schema.values()], kind)
+    if schema.get("type") in ("model", "dataclass") and schema["cls"] is not kind:
+        return False  # it is asked when its value is encoded
+    return _finds_rule([*schema.values()], kind)
 
 
-def _load_expired_rows(value: object) -> None:
+def _load_expired_rows(payload: object) -> None:
     """Load the columns of SQLModel's rows that a commit has expired. Pydantic would skip them."""
-    if "sqlmodel" not in sys.modules:
-        return
+    waiting = [payload] if "sqlmodel" in sys.modules else []
+    seen = {}
+    while waiting:
+        value = waiting.pop()
+        if id(value) not in seen:
+            seen[id(value)] = value
+            waiting += _parts_of(value)
+
+
+def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
+    """Return the values that Pydantic dumps as a part of this one."""
+    kind = type(value)
     if isinstance(value, Mapping):
-        value = [*value.values()]
-    elif fields := getattr(type(value), "__pydantic_fields__", None):
-        state = getattr(value, "_sa_instance_state", None)
-        try:
-            for name in fields.keys() & getattr(state, "expired_attributes", ()):
-                getattr(value, name)
-        except sys.modules["sqlalchemy"].exc.SQLAlchemyError as error:
-            raise ValueError(
-                f"a {type(value).__name__} has expired columns that cannot be loaded here,"
-                " so refresh it in its session"
-            ) from error
-        value = [each for name, each in getattr(value, "__dict__", {}).items() if name in fields]
-    if isinstance(value, list | tuple):
-        for each in value:
-            _load_expired_rows(each)
+        return value.values()
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return value
+    if is_dataclass(kind):
+        return [getattr(value, field.name, None) for field in fields(kind)]
+    if not hasattr(kind, "__pydantic_computed_fields__"):
+        return ()
+    names = {name for name, field in kind.__pydantic_fields__.items() if not field.exclude}
+    if state := getattr(value, "_sa_instance_state", None):
+        _load_columns(value, names & state.expired_attributes)
+    return [
+        *(each for name, each in vars(value).items() if name in names),
+        *(getattr(value, name) for name in kind.__pydantic_computed_fields__),
+        getattr(value, "__pydantic_extra__", None),
+    ]
+
+
+def _load_columns(row: object, names: Iterable[str]) -> None:
+    try:
+        for name in names:
+            getattr(row, name)
+    except sys.modules["sqlalchemy"].exc.SQLAlchemyError as error:
+        raise ValueError(
+            f"a {type(row).__name__} has expired columns that cannot be loaded here,"
+            " so refresh it in its session"
+        ) from error

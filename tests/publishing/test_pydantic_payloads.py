@@ -1,7 +1,7 @@
 """A payload holds what Pydantic itself would dump, and all the columns of a SQLModel row."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -10,6 +10,7 @@ import pytest
 import sqlmodel
 from django.utils.functional import lazystr
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
+from typing_extensions import TypedDict
 
 from fencepost import InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
@@ -61,6 +62,38 @@ def test_dataclass_is_sent_as_pydantic_dumps_it(decorate):
         assert sent(Plain([kind()])) == {"data": [expected]}
 
 
+def last_digits(card):
+    return card[-4:]
+
+
+last_digits.__module__ = "pydantic_models"  # an application's own
+
+
+class Secrets(TypedDict):
+    card: Annotated[str, Field(exclude=True)]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Annotated[str, PlainSerializer(last_digits)], CARD),
+        (Annotated[str, PlainSerializer("{:.4}".format)], CARD),
+        (Secrets, {"card": CARD}),
+    ],
+)
+def test_rule_is_found_however_it_is_written(annotation, value):
+    kind = make_dataclass("Payment", [("card", annotation)])
+    assert CARD not in json.dumps(sent(kind(value)))
+
+
+def test_dataclass_that_pydantic_cannot_describe_is_refused_only_if_it_has_a_rule():
+    secret = ("card", Annotated[str, Field(exclude=True)])
+    unresolved = ("customer", "Unknown")
+    assert sent(make_dataclass("Payment", [unresolved])(7)) == {"customer": 7}
+    with pytest.raises(InvalidInputError):
+        sent(make_dataclass("Payment", [secret, unresolved])(CARD, 7))
+
+
 def test_plain_dataclass_without_such_rules_keeps_its_bytes():
     class Card(BaseModel):
         number: Masked = CARD
@@ -89,6 +122,7 @@ def test_pydantic_dataclass_may_hold_a_value_that_only_we_can_encode():
 class Bill(sqlmodel.SQLModel, table=True):
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
     amount: int
+    note: str = sqlmodel.Field(default="", exclude=True)
 
 
 @pytest.fixture
@@ -101,11 +135,24 @@ def session():
 
 
 def test_row_that_a_commit_has_expired_is_sent_with_its_values(session):
+    @pydantic.dataclasses.dataclass(slots=True)
+    class Slotted:
+        data: Any
+
+    class Open(BaseModel, extra="allow"):
+        @pydantic.computed_field
+        def computed(self) -> Bill:
+            return bill
+
     session.add(bill := Bill(amount=1999))
     values = {"id": 1, "amount": 1999}
     for payload, expected in (
         (bill, values),
         (Plain(bill), {"data": values}),
+        (Slotted(bill), {"data": values}),
+        (Envelope(data=Plain(bill)), {"data": {"data": values}}),
+        (Open(), {"computed": values}),
+        (Open(data=bill), {"data": values, "computed": values}),
         (Envelope(data={"bills": [bill]}), {"data": {"bills": [values]}}),
     ):
         session.commit()
@@ -118,3 +165,18 @@ def test_expired_row_without_a_session_is_refused(session):
     session.close()
     with pytest.raises(InvalidInputError, match=r"Bill has expired columns.*refresh"):
         sent(bill)
+
+
+def test_what_is_excluded_is_neither_followed_nor_loaded(session):
+    class Line(BaseModel):
+        order: Any = Field(exclude=True)
+
+    order = Envelope(data=[])
+    order.data.append(Line(order=order))
+    assert sent(order) == {"data": [{}]}
+
+    session.add(bill := Bill(amount=1999))
+    session.flush()
+    session.expire(bill, ["note"])
+    session.expunge(bill)
+    assert sent(bill) == {"id": 1, "amount": 1999}
