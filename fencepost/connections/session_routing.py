@@ -26,9 +26,12 @@ WHAT_TO_USE_ADVICE: Final = (
     "in place of the session, pass the connection that makes your change, as in"
     ' session.connection(bind_arguments={"bind": engine}); of an async engine, give its sync_engine'
 )
-# A transaction gets an id when it first changes or locks a row.
+# A transaction gets an id when it first changes or locks a row, and that lock only for a change.
 _HAS_WRITTEN_AND_HAS_TABLE_SQL: Final = """
-SELECT txid_current_if_assigned() IS NOT NULL,
+SELECT txid_current_if_assigned() IS NOT NULL
+       AND ({row_locks_count}
+            OR EXISTS (SELECT FROM pg_catalog.pg_locks
+                        WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')),
        EXISTS (SELECT FROM pg_catalog.pg_class
                 WHERE relname = '{table}' AND has_schema_privilege(relnamespace, 'USAGE'))
 """
@@ -113,7 +116,9 @@ def _choose_bind(session: AnyConnection, table: str) -> AnyConnection:
     writers = [
         connection
         for connection in _open_connections(session)
-        if _writes_beside(connection, table, is_about_to_write=connection in about_to_write)
+        if _writes_beside(
+            session, connection, table, is_about_to_write=connection in about_to_write
+        )
     ]
     if len(writers) == 1:
         return writers[0]
@@ -121,23 +126,34 @@ def _choose_bind(session: AnyConnection, table: str) -> AnyConnection:
     if not session.twophase and default.engine not in _warned_engines:
         _warned_engines.add(default.engine)
         log.warning(
-            "This session has several engines, so Fencepost uses its default one for writes."
+            "This session may have several engines, so Fencepost uses its default one for writes."
             " A change through another engine is not atomic with that. To choose: %s.",
             WHAT_TO_USE_ADVICE,
         )
     return default
 
 
-def _writes_beside(connection: AnyConnection, table: str, *, is_about_to_write: bool) -> bool:
+def _writes_beside(
+    session: AnyConnection, connection: AnyConnection, table: str, *, is_about_to_write: bool
+) -> bool:
     """Return whether a connection has a change in an open transaction, and has the table."""
     if connection.dialect.name != "postgresql" or connection.connection.dbapi_connection.autocommit:
         return False
-    query = _HAS_WRITTEN_AND_HAS_TABLE_SQL.format(table=table)
+    row_locks_count = not _is_reader(session, connection)
+    query = _HAS_WRITTEN_AND_HAS_TABLE_SQL.format(table=table, row_locks_count=row_locks_count)
     driver = connection.connection.driver_connection
     is_psycopg = connection.dialect.driver == "psycopg"
     with disable_prepared_statements(driver) if is_psycopg else nullcontext():
         has_written, has_table = connection.exec_driver_sql(query).one()
     return bool(has_table and (has_written or is_about_to_write))
+
+
+def _is_reader(session: AnyConnection, connection: AnyConnection) -> bool:
+    """Return whether the session parts reads from writes, and this is not its writer."""
+    with suppress(Exception):  # an application's get_bind can fail in any way without a model
+        writer = _default_write_bind(session).engine
+        return writer not in {session.get_bind().engine, connection.engine}
+    return False
 
 
 def _binds_of_unflushed_objects(session: AnyConnection) -> set[AnyConnection]:
@@ -154,12 +170,12 @@ def _binds_of_unflushed_objects(session: AnyConnection) -> set[AnyConnection]:
 
 def _default_write_bind(session: AnyConnection) -> AnyConnection:
     """Return where the session sends a write to a table that it has no rule for."""
-    # An application's get_bind can fail in any way without a model.
-    with suppress(Exception), _as_if_flushing(session):
-        return session.get_bind(None, clause=_sample_write())
     try:
-        return session.get_bind()
-    except Exception as error:
+        with _as_if_flushing(session):
+            with suppress(Exception):  # a router may know every table but ours
+                return session.get_bind(None, clause=_sample_write())
+            return session.get_bind()
+    except Exception as error:  # an application's get_bind can fail in any way without a model
         raise NotInTransactionError(
             f"the session has no default engine for writes: {WHAT_TO_USE_ADVICE}"
         ) from error

@@ -159,6 +159,41 @@ def test_failed_commit_of_a_routing_session_leaves_no_event_or_inbox_row(
     assert committed() == (0, 0, 0)
 
 
+def test_row_locked_on_the_reader_does_not_draw_the_event_there(new_engine, send, committed):
+    with RoutingSession(info={"writer": new_engine(), "reader": new_engine()}) as session:
+        session.add(Note())
+        session.commit()
+        for _ in range(REPEATS):
+            session.scalars(select(Note).with_for_update()).one()
+            before_the_change(session, send)
+            with pytest.raises(IntegrityError):
+                session.commit()
+            session.close()
+    assert committed() == (0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "statement"),
+    [
+        (RoutingSession, text("INSERT INTO orders DEFAULT VALUES")),
+        (Session, select(Note).with_for_update()),
+    ],
+)
+def test_event_joins_a_raw_write_on_the_reader_and_a_lock_on_a_models_bind(
+    new_engine, read_only, send, committed, kind, statement
+):
+    engine = new_engine()
+    with Session(engine) as session, session.begin():
+        session.add(Note())
+    with kind(
+        read_only, binds={Note: engine}, info={"writer": read_only, "reader": engine}
+    ) as session:
+        session.execute(statement)
+        send(session)
+        session.commit()
+    assert committed()[1] == 1
+
+
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_routing_session_never_writes_to_its_read_only_engine(
     new_engine, read_only, send, committed, producer, driver
@@ -349,17 +384,28 @@ def test_default_engine_is_used_if_no_writer_can_carry_the_event(
     assert committed() == (1, 1, 0)
 
 
-def test_router_that_needs_a_model_for_writes_has_its_plain_default(new_engine, send, committed):
+def test_router_that_knows_only_its_own_tables_has_its_plain_default(new_engine, send, committed):
     engine = new_engine()
 
-    class ByModel(Session):
-        def get_bind(self, mapper=None, **_):
-            return {Order: engine}[mapper.class_] if self._flushing else engine
+    class ByTable(Session):
+        def get_bind(self, _mapper=None, clause=None, **_):
+            return engine if clause is None else {"orders": engine}[clause.table.name]
 
-    with ByModel() as session:
+    with ByTable() as session:
         send(session)
         session.commit()
     assert committed() == (0, 1, 0)
+
+
+def test_reader_is_no_default_for_a_router_that_needs_a_model_for_writes(new_engine, send):
+    writer, reader = new_engine(), new_engine()
+
+    class ByModel(Session):
+        def get_bind(self, mapper=None, **_):
+            return {Order: writer}[mapper.class_] if self._flushing else reader
+
+    with ByModel() as session, pytest.raises(NotInTransactionError, match=ADVICE):
+        send(session)
 
 
 def test_session_without_a_default_engine_or_a_change_is_rejected(new_engine, send):
