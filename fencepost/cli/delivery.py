@@ -27,7 +27,6 @@ from fencepost.cli.terminal import (
     print_json,
     print_name_value_lines,
     print_table_with_tenant_column,
-    print_tenant_warnings,
     print_to_stderr,
     tenant_option,
 )
@@ -137,7 +136,6 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             "next": details.explanation.next,
         }
     )
-    print_tenant_warnings(delivery.tenant)
     for cause in details.explanation.causes:
         click.echo(f"- {format_one_line_value(cause)}")
     click.echo()

@@ -34,7 +34,7 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.deliveries.explanation import summarize_skip_reasons
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, is_of_unsent
 from fencepost.errors import ConflictError, NodeUnreachableError
@@ -154,7 +154,7 @@ def _dead_letter_filter(
     help="Also send now what failed and waits for a retry. Then --from applies to the last"
     " failure, and --to to the time of publishing.",
 )
-def replay(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None:  # noqa: ANN401
+def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None:  # noqa: ANN401
     """Send all matching dead letters again.
 
     Shows the count and asks you to type it to confirm. Each delivery gets a full set of attempts;
@@ -165,7 +165,7 @@ def replay(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None: 
         scope = _dead_letter_filter(db, options, is_strict=True)
         failed_since = None
         retrying = replace(scope, state=(State.RETRIED,), since=None, until=None)
-        if options["with_retrying"]:
+        if with_retrying:
             failed_since = bulk.parse_past_time(db.conn, "from", options["since"] or _UNIX_EPOCH)
             scope = replace(scope, since=None)
         elif ops.deliveries.list_delivery_page(db, retrying, limit=1).rows:
@@ -213,15 +213,15 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
     and asks you to type it to confirm. Workers run it as a replay.
     """
     with open_session() as db:
-        since = bulk.parse_past_time(db.conn, "from", options["since"])
-        until = bulk.parse_past_time(db.conn, "to", options["until"])
+        since = parse_time_bound("from", options["since"])
+        until = parse_time_bound("to", options["until"])
         note_if_period_is_empty(db, DeliveryFilter(since=since, until=until))
         draft = partial(
             ops.bulk.draft_backfill,
             db,
             get_subscription_by_id_or_name(db.conn, options["subscription"], options["tenant"]).id,
-            since,
-            until,
+            bulk.parse_past_time(db.conn, "from", options["since"]),
+            bulk.parse_past_time(db.conn, "to", options["until"]),
             reason=options["reason"] or _DEFAULT_AUDIT_REASON,
             rate=options["rate"],
         )

@@ -22,7 +22,6 @@ from fencepost.cli.terminal import (
     print_json,
     print_name_value_lines,
     print_table,
-    print_tenant_warnings,
     print_to_stderr,
     require_typed_confirmation,
     tenant_option,
@@ -93,7 +92,6 @@ def show(event_id: UUID, *, as_json: bool) -> None:
             "payload erased": event.erased_at,
         }
     )
-    print_tenant_warnings(event.tenant)
     click.echo()
     if not event.is_fanned_out:
         click.echo("Not fanned out yet: waiting for a worker.")
@@ -223,7 +221,6 @@ def publish_command(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
         published = ops.batches.publish_event(db, event)
-    print_tenant_warnings(tenant)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:

@@ -120,8 +120,7 @@ def build_filter_and_limit_nodes(
         )
         raise click.BadParameter(str(error), param_hint=hint) from error
     _check_tenants_exist(db, scope.tenant, is_strict=is_strict)
-    if not options.get("with_retrying"):  # whose two bounds apply to different times
-        note_if_period_is_empty(db, scope)
+    note_if_period_is_empty(db, scope)
     choose_nodes_to_query(
         db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"]
     )
@@ -135,10 +134,12 @@ def note_if_period_is_empty(db: Session, scope: DeliveryFilter) -> None:
     now = read_database_time(db.conn)
     window = resolve_time_window(db.conn, scope.since, scope.until)
     if window.since >= min(window.until, now):
-        day = min(window.since, now).astimezone(UTC).date()
+        today = now.astimezone(UTC).date()
+        day = min(window.since.astimezone(UTC).date(), today)
+        end = f" --to {day + timedelta(days=1)}" if day < today else ", without --to"
         print_to_stderr(
-            "The period is empty: --from must be in the past, and earlier than --to. A date means"
-            f" its first moment in UTC, so for one day type: --from {day} --to {day + timedelta(1)}"
+            "The period is empty: --from must be in the past, and earlier than --to."
+            f" A date means its first moment in UTC. For that whole day, type --from {day}{end}"
         )
 
 

@@ -13,6 +13,7 @@ import psycopg
 
 from fencepost import __version__
 from fencepost.cli.blank_options import refuse_blank_options
+from fencepost.cli.terminal import print_tenant_warnings
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.systemd import SystemdNotifier
 
@@ -78,6 +79,7 @@ class CommandWithExamples(click.Command):
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's
         """Run the command, unless an option is blank."""
         refuse_blank_options(ctx)
+        print_tenant_warnings(ctx.params.get("tenant"), ctx.params.get("set_tenant"))
         return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

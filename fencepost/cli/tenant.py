@@ -156,7 +156,6 @@ def show(tenant: str, *, as_json: bool) -> None:
     print_name_value_lines(
         {name.replace("_", " "): capped.get(value, value) for name, value in display_fields.items()}
     )
-    print_tenant_warnings(tenant)
     if subs.rows:
         click.echo()
         rows = [

@@ -98,10 +98,14 @@ def print_table_with_tenant_column(
     print_tenant_warnings(*tenants)
 
 
-def print_tenant_warnings(*tenants: str | None) -> None:
-    """Warn once of each of these tenants that looks like another."""
-    for warning in filter(None, map(warn_of_lookalike_tenant, dict.fromkeys(tenants))):
-        print_to_stderr(f"Warning: {warning}")
+def print_tenant_warnings(*tenants: object) -> None:
+    """Warn of each of these tenants that looks like another, once in a command."""
+    warned = click.get_current_context().meta.setdefault("fencepost.warned_tenants", set())
+    for tenant in tenants:
+        if isinstance(tenant, str) and tenant not in warned:
+            warned.add(tenant)
+            if warning := warn_of_lookalike_tenant(tenant):
+                print_to_stderr(f"Warning: {warning}")
 
 
 def print_name_value_lines(facts: Mapping[str, object]) -> None:
@@ -114,6 +118,7 @@ def print_name_value_lines(facts: Mapping[str, object]) -> None:
     width = max(map(len, texts), default=0)
     for name, text in texts.items():
         click.echo(f"{name:<{width}}  {text}")
+    print_tenant_warnings(facts.get("tenant"))
 
 
 def format_one_line_value(value: object) -> str:

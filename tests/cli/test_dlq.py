@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from datetime import timedelta
 from typing import Any
 from unittest.mock import Mock
 
@@ -297,22 +296,25 @@ def test_a_bulk_action_for_a_mistyped_tenant_fails(fencepost, action):
     assert "no tenant" in fencepost.run("dlq", action, "--tenant=acmee", "--yes", status=1).stderr
 
 
-def test_empty_period_is_named_with_one_that_selects_its_day(fencepost, records):
+@pytest.mark.parametrize("days_later", [0, 3])
+def test_empty_period_is_named_with_one_that_selects_its_day(fencepost, records, days_later):
     sub = records.subscription()
     records.dead(sub.id, 4)
     day = records.value("SELECT (max(dead_at) AT TIME ZONE 'UTC')::date FROM webhook_deliveries")
-    advice = f"--from {day} --to {day + timedelta(1)}"
+    factories.pass_time(records.conn, days_later * 86400)
     for command in (
-        ("dlq", "replay", "--yes"),
-        ("dlq", "discard", "--yes", "--reason", "old"),
         ("dlq", "list"),
         ("delivery", "list"),
         ("stats",),
-        ("subscription", "backfill", str(sub.id), "--yes"),
+        ("subscription", "backfill", str(sub.id), "--dry-run"),
+        ("dlq", "discard", "--dry-run", "--reason", "old"),
+        ("dlq", "replay", "--dry-run", "--with-retrying"),
+        ("dlq", "replay", "--dry-run"),
     ):
+        assert "period is empty" in fencepost.run(*command, "--from=-1h", "--to=-1h").stderr
         said = fencepost.run(*command, "--from", str(day), "--to", str(day)).stderr
-        assert re.search(f"period is empty.*{advice}", said), command
-    assert "period is empty" in fencepost.run("dlq", "list", "--from", "2999-01-01").stderr
-    advised = fencepost.run("dlq", "replay", "--dry-run", "--json", *advice.split())
-    assert "period is empty" not in advised.stderr
+        (advice,) = re.findall(r"period is empty.* type ([^,\n]*)", said)
+        advised = fencepost.run(*command, *advice.split(), "--json")
+        assert "period is empty" not in advised.stderr
     assert json.loads(advised.stdout)["eligible"] == 4
+    assert "period is empty" in fencepost.run("dlq", "list", "--from", "2999-01-01").stderr

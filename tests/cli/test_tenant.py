@@ -48,11 +48,14 @@ def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant):
     fencepost.run(*ADD, "--tenant", "acme")
     assert "only looks like" not in fencepost.run("tenant", "list").stderr
     published = fencepost.run("publish", "a.b", "--data", "{}", "--tenant", tenant)
-    fencepost.run("tenant", "create", tenant)
     for result in (
         published,
+        fencepost.run("tenant", "create", tenant),
+        fencepost.run(*ADD, "--tenant", tenant),
+        fencepost.run("subscription", "show", "shop", "--tenant", tenant),
+        fencepost.run("subscription", "list"),
         fencepost.run("event", "show", published.stdout.strip()),
         fencepost.run("tenant", "list"),
         fencepost.run("tenant", "show", tenant),
     ):
-        assert f"{tenant!a} only looks like 'acme'" in result.stderr
+        assert result.stderr.count(f"{tenant!a} only looks like 'acme'") == 1
