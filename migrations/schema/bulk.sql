@@ -432,7 +432,7 @@ CREATE VIEW webhook_discarded_events AS
     r.reason
    FROM (webhook_events e
      JOIN webhook_discard_rules r ON (((e.created_at < r.until) AND (e.created_at >= r.since) AND fencepost_is_held(e.event_type, r.patterns))))
-  WHERE (r.state = ANY (ARRAY['RUNNING'::text, 'DONE'::text, 'FAILED'::text]));
+  WHERE ((r.state = ANY (ARRAY['RUNNING'::text, 'DONE'::text, 'FAILED'::text])) AND ((r.state = 'RUNNING'::text) OR (r.until <= fencepost_now())));
 GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_worker;
 

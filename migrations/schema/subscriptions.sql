@@ -323,20 +323,30 @@ REVOKE ALL ON FUNCTION webhook_keep_bodies() FROM PUBLIC;
 
 -- Moves back the times that a fast clock left in the future. Once reached, they would keep events from endpoints.
 CREATE FUNCTION webhook_correct_future_times() RETURNS void
-    LANGUAGE sql SECURITY DEFINER
+    LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
--- The true time is unknown. Take one before every event that waits, or whose transaction is about to commit.
-WITH t AS MATERIALIZED (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 minute' AS early FROM webhook_outboxes o)
-UPDATE webhook_subscriptions s
-   SET created_at = CASE WHEN s.created_at > fencepost_now() THEN (SELECT early FROM t) ELSE s.created_at END,
-       types_since = CASE WHEN s.types_since > fencepost_now() THEN (SELECT early FROM t) ELSE s.types_since END,
-       tenant_since = CASE WHEN s.tenant_since > fencepost_now() THEN (SELECT early FROM t) ELSE s.tenant_since END
- WHERE greatest(s.created_at, s.types_since, s.tenant_since) > (SELECT fencepost_now());
-
--- A finished discard must not take events that are yet to be published.
-UPDATE webhook_discard_rules SET until = fencepost_now() WHERE state = 'DONE' AND until > fencepost_now();
-$$;
+DECLARE
+    -- The true time is unknown. Take one before every event that waits, or whose transaction is about to commit.
+    early timestamptz;
+BEGIN
+    IF NOT EXISTS (SELECT FROM webhook_subscriptions s WHERE greatest(s.created_at, s.types_since, s.tenant_since) > fencepost_now())
+       AND NOT EXISTS (SELECT FROM webhook_discard_rules r WHERE r.until > fencepost_now()) THEN
+        RETURN;
+    END IF;
+    early := (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 minute' FROM webhook_outboxes o);
+    UPDATE webhook_subscriptions s
+       SET created_at = CASE WHEN s.created_at > fencepost_now() THEN early ELSE s.created_at END,
+           types_since = CASE WHEN s.types_since > fencepost_now() THEN early ELSE s.types_since END,
+           tenant_since = CASE WHEN s.tenant_since > fencepost_now() THEN early ELSE s.tenant_since END,
+           former_types = (SELECT jsonb_agg(CASE WHEN (f.was -> 'until')::numeric > extract(epoch FROM fencepost_now())
+                                                 THEN f.was || jsonb_build_object('until', extract(epoch FROM early))
+                                                 ELSE f.was END ORDER BY f.place)
+                             FROM jsonb_array_elements(s.former_types) WITH ORDINALITY AS f(was, place))
+     WHERE greatest(s.created_at, s.types_since, s.tenant_since) > fencepost_now();
+    UPDATE webhook_discard_rules r SET since = least(r.since, early), until = early
+     WHERE r.state IN ('DONE', 'FAILED') AND r.until > fencepost_now();
+END $$;
 REVOKE ALL ON FUNCTION webhook_correct_future_times() FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_correct_future_times() TO fencepost_worker;
 

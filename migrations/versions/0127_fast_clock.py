@@ -1,6 +1,6 @@
 """Edits that were made while the database's clock was fast cost no event once it is corrected.
 
-Locks: none on tables.
+Locks: ACCESS EXCLUSIVE on the view of discarded events, for a catalog change.
 """
 
 from fencepost.store.schema import execute_sql

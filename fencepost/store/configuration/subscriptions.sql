@@ -197,8 +197,8 @@ old AS MATERIALIZED (
 ),
 aged AS (
     UPDATE webhook_signing_secrets k
-       SET expires_at = CASE WHEN o.place <= 2 AND NOT o.is_replaced THEN least(k.expires_at, t.now + %(overlap)s)
-                             ELSE t.now END
+       SET expires_at = CASE WHEN o.place <= 2 AND NOT o.is_replaced AND %(overlap)s > interval '0'
+                             THEN least(k.expires_at, t.now + %(overlap)s) ELSE 'epoch' END
       FROM old o CROSS JOIN t
      WHERE k.id = o.id
 ),
@@ -213,10 +213,11 @@ UPDATE webhook_subscriptions
 
 -- name: revoke_old_secrets
 -- Expire the old signing secrets now. Raising config_version makes workers reload the secrets with their next batch.
+-- A secret that is ended gets a time long past, so that setting the clock back cannot revive it.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 ended AS (
-    UPDATE webhook_signing_secrets k SET expires_at = t.now
+    UPDATE webhook_signing_secrets k SET expires_at = 'epoch'
       FROM t
      WHERE k.subscription_id = %(id)s AND k.expires_at > t.now
     RETURNING k.id

@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import pytest
 
+from fencepost.receiver import RefusedError, verify
 from fencepost.store.health import alerts
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import DeleteExpiredRecordsStep
@@ -47,6 +48,11 @@ def publish(db):
     return str(db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')").fetchone()[0])
 
 
+def delivered(settings, db_url, receiver, count):
+    with WorkerThread(Worker(settings(db_url))):
+        return receiver.wait_for(count, timeout=20)
+
+
 def run_upkeep(db_url):
     with closing(ReconnectingDbConnection(db_url, name="test")) as link:
         DeleteExpiredRecordsStep(link, keep=timedelta(days=30))()
@@ -71,25 +77,63 @@ def test_events_reach_an_endpoint_that_was_edited_under_a_fast_clock(
             run_upkeep(db_url)
             pass_time(db, FAST + 1)
         monkeypatch.setattr(DeleteExpiredRecordsStep, "__call__", lambda _: 60)
-        with WorkerThread(Worker(settings(db_url))):
-            receiver.wait_for(5, timeout=20)
+        delivered(settings, db_url, receiver, 5)
     assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(ids)
     commands.run("verify")
 
 
-def test_discard_under_a_fast_clock_spares_later_events(db, db_url, records, settings):
-    db.execute(
-        "INSERT INTO webhook_discard_rules (id, patterns, since, until, state, started_by, reason)"
-        " VALUES (gen_random_uuid(), '{%}', now() + '1 hour', now() + '2 hours', 'DONE', 'a', 'x')"
-    )
-    run_upkeep(db_url)
-    pass_time(db, 5400)
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reached", [False, True], ids=["at once", "when the clock catches up"])
+@pytest.mark.parametrize("since", ["-1h", "-3h"])
+def test_discard_under_a_fast_clock_spares_later_events(
+    db, db_url, commands, settings, monkeypatch, since, is_reached
+):
     with Receiver() as receiver:
-        records.subscription(url=receiver.url, tenant="acme")
-        id_ = publish(db)
+        commands.run("subscription", "add", "shop", receiver.url, *ACME)
+        pass_time(db, FAST)
         with WorkerThread(Worker(settings(db_url))):
-            receiver.wait_for(1)
-    assert receiver.requests[0].header("webhook-id") == id_
+            discard = ("dlq", "discard", "--unsent", "--event-type=a.*", "--reason=wrong", "--yes")
+            commands.run(*discard, f"--from={since}")
+        pass_time(db, 0)
+        id_ = publish(db)
+        if is_reached:
+            run_upkeep(db_url)
+            pass_time(db, FAST + 60)
+        monkeypatch.setattr(DeleteExpiredRecordsStep, "__call__", lambda _: 60)
+        assert delivered(settings, db_url, receiver, 1)[0].header("webhook-id") == id_
+    commands.run("subscription", "backfill", "shop", *ACME, "--from=-1d", "--dry-run")
+
+
+@pytest.mark.slow
+def test_later_edit_does_not_bring_back_the_types_from_before_a_fast_clock(
+    db, db_url, commands, settings
+):
+    with Receiver() as receiver:
+        commands.run("subscription", "add", "shop", receiver.url, *ACME, "--event-type=old.*")
+        pass_time(db, FAST)
+        commands.run(*NEW_TYPES, *ACME)
+        pass_time(db, 0)
+        run_upkeep(db_url)
+        id_ = publish(db)
+        commands.run(*NEW_TYPES, *ACME, "--event-type=b.*")
+        assert delivered(settings, db_url, receiver, 1)[0].header("webhook-id") == id_
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap", ["0", "24"])
+def test_secret_that_was_ended_under_a_fast_clock_signs_nothing(
+    db, db_url, commands, settings, overlap
+):
+    with Receiver() as receiver:
+        old = commands.json("subscription", "add", "shop", receiver.url, *ACME)["secret"]
+        pass_time(db, FAST)
+        commands.run("subscription", "rotate-secret", "shop", *ACME, "--overlap-hours", overlap)
+        commands.run("subscription", "revoke-secret", "shop", *ACME)
+        pass_time(db, 0)
+        publish(db)
+        (got,) = delivered(settings, db_url, receiver, 1)
+    with pytest.raises(RefusedError):
+        verify(got.body, got.headers, old)
 
 
 def test_alerts_are_evaluated_after_the_clock_is_set_back(db):
