@@ -87,14 +87,16 @@ def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
         return value
     if is_dataclass(kind):
         return [getattr(value, field.name, None) for field in fields(kind)]
-    if not hasattr(kind, "__pydantic_computed_fields__"):
+    if not hasattr(kind, "model_dump"):
         return ()
-    names = {name for name, field in kind.__pydantic_fields__.items() if not field.exclude}
+    # SQLModel also runs on Pydantic 1, which has other names.
+    declared = getattr(kind, "model_fields" if hasattr(kind, "model_fields") else "__fields__", {})
+    names = {name for name, it in declared.items() if not getattr(it, "field_info", it).exclude}
     if state := getattr(value, "_sa_instance_state", None):
         _load_columns(value, names & state.expired_attributes)
     return [
         *(each for name, each in vars(value).items() if name in names),
-        *(getattr(value, name) for name in kind.__pydantic_computed_fields__),
+        *(getattr(value, name) for name in getattr(kind, "model_computed_fields", ())),
         getattr(value, "__pydantic_extra__", None),
     ]
 

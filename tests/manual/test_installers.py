@@ -23,6 +23,18 @@ version = "1"
 requires-python = ">=3.11,<3.15"
 dependencies = ["cryptography>=49", "argon2-cffi-bindings>=26"]
 """
+EXPIRED_ROW = """
+import sqlmodel
+from fencepost.events import encode_payload
+class Bill(sqlmodel.SQLModel, table=True):
+    id: int = sqlmodel.Field(primary_key=True)
+engine = sqlmodel.create_engine("sqlite://")
+Bill.__table__.create(engine)
+with sqlmodel.Session(engine) as session:
+    session.add(bill := Bill(id=7))
+    session.commit()
+    assert encode_payload(bill, "application/json") == b'{"id":7}'
+"""
 ENVIRON = {
     name: value for name, value in OUTSIDE.items() if not name.startswith(("PYTHON", "XDG_"))
 }
@@ -45,6 +57,16 @@ def test_uv_and_poetry_resolve_fencepost_with_the_newest_cryptography(command, w
     subprocess.run(arguments, cwd=tmp_path, env=environ, check=True)
     (lock,) = tmp_path.glob("*.lock")
     assert 'name = "gunicorn"' in lock.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.parametrize("pydantic", ["1.10.22", "2.9.2"])
+def test_expired_row_is_loaded_beside_an_older_pydantic(pydantic, wheel, tmp_path):
+    libraries = (wheel, "sqlmodel==0.0.22", f"pydantic=={pydantic}")
+    uv = [find_uv_bin(), "--system-certs", "run", "--isolated", "--no-project", "--python=3.11"]
+    arguments = [*uv, *(f"--with={each}" for each in libraries), "python", "-c", EXPIRED_ROW]
+    subprocess.run(arguments, cwd=tmp_path, env=ENVIRON, check=True)
 
 
 @pytest.mark.slow
