@@ -13,7 +13,13 @@ from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.source import describe_inspection
 from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
-from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
+from fencepost.cli.terminal import (
+    json_option,
+    print_json,
+    print_tenant_warnings,
+    print_to_stderr,
+    tenant_option,
+)
 from fencepost.encryption.transfer import RecipientPublicKey, unseal_transferred_secret
 from fencepost.operations.configuration.applying import Plan
 from fencepost.operations.configuration.exporting import describe_left_behind, export_sections
@@ -98,6 +104,7 @@ def apply_command(
         )
     print_plan = _print_plan_json if as_json else _print_planned_changes
     print_plan(plan, dry_run=dry_run)
+    print_tenant_warnings(*(change.tenant for change in plan.changes))
     # This only warns: a file may be applied before the table exists, or far from its database.
     for source, found in inspect_sources(plan.changed_sources, sources).items():
         for line in describe_inspection(source, found):

@@ -16,6 +16,7 @@ from fencepost.cli.terminal import (
     print_name_value_lines,
     print_table,
     print_table_with_tenant_column,
+    print_tenant_warnings,
     tenant_option,
 )
 from fencepost.deliveries.places import Place
@@ -128,6 +129,7 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
         for entry in build_incident_timeline(report, for_customer=False)
     ]
     print_table(("time", "what happened"), rows)
+    print_tenant_warnings(report.incident.tenant)
 
 
 @incident_command.command(

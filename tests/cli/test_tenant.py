@@ -1,5 +1,7 @@
 """``fencepost tenant``, and subscriptions of tenants."""
 
+import json
+
 import pytest
 
 pytestmark = pytest.mark.slow
@@ -44,12 +46,15 @@ def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
 
 
 @pytest.mark.parametrize("tenant", ["acme ", " acme", "acme\u00a0", "ac\u200bme"])
-def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant):
+def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant, tmp_path):
+    wanted = {"name": "other", "url": "http://127.0.0.1:8999/", "tenant": tenant}
+    (file := tmp_path / "wanted.json").write_text(json.dumps({"subscriptions": [wanted]}))
     fencepost.run(*ADD, "--tenant", "acme")
     assert "only looks like" not in fencepost.run("tenant", "list").stderr
     published = fencepost.run("publish", "a.b", "--data", "{}", "--tenant", tenant)
     for result in (
         published,
+        fencepost.run("apply", "-f", str(file), "--dry-run"),
         fencepost.run("tenant", "create", tenant),
         fencepost.run(*ADD, "--tenant", tenant),
         fencepost.run("subscription", "show", "shop", "--tenant", tenant),
