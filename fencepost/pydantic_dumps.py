@@ -92,7 +92,8 @@ def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
     # SQLModel also runs on Pydantic 1, which has other names.
     declared = getattr(kind, "model_fields" if hasattr(kind, "model_fields") else "__fields__", {})
     names = {name for name, it in declared.items() if not getattr(it, "field_info", it).exclude}
-    if state := getattr(value, "_sa_instance_state", None):
+    state = getattr(value, "_sa_instance_state", None)
+    if state and state.expired:  # not if single columns are, which a query may have left out
         _load_columns(value, names & state.expired_attributes)
     return [
         *(each for name, each in vars(value).items() if name in names),

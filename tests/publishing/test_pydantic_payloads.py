@@ -10,6 +10,7 @@ import pytest
 import sqlmodel
 from django.utils.functional import lazystr
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
+from sqlalchemy.orm import defer
 from typing_extensions import TypedDict
 
 from fencepost import InvalidInputError
@@ -122,7 +123,6 @@ def test_pydantic_dataclass_may_hold_a_value_that_only_we_can_encode():
 class Bill(sqlmodel.SQLModel, table=True):
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
     amount: int
-    note: str = sqlmodel.Field(default="", exclude=True)
 
 
 @pytest.fixture
@@ -167,7 +167,7 @@ def test_expired_row_without_a_session_is_refused(session):
         sent(bill)
 
 
-def test_what_is_excluded_is_neither_followed_nor_loaded(session):
+def test_excluded_reference_to_a_parent_is_not_followed():
     class Line(BaseModel):
         order: Any = Field(exclude=True)
 
@@ -175,8 +175,20 @@ def test_what_is_excluded_is_neither_followed_nor_loaded(session):
     order.data.append(Line(order=order))
     assert sent(order) == {"data": [{}]}
 
+
+def test_column_that_a_query_left_out_stays_out(session):
+    session.add(Bill(amount=1999))
+    session.commit()
+    session.expunge_all()
+    bill = session.exec(sqlmodel.select(Bill).options(defer(Bill.amount))).one()
+    session.commit()
+    session.refresh(bill)
+    assert sent(bill) == {"id": 1}
+
+
+def test_row_with_one_expired_column_is_accepted_where_it_cannot_be_loaded(session):
     session.add(bill := Bill(amount=1999))
     session.flush()
-    session.expire(bill, ["note"])
+    session.expire(bill, ["amount"])  # as a flush does with a column that the database updates
     session.expunge(bill)
-    assert sent(bill) == {"id": 1, "amount": 1999}
+    assert sent(bill) == {"id": 1}
