@@ -375,7 +375,8 @@ def _write_to_outbox(
 
 
 def _table_of(producer: Producer) -> str:
-    return "fencepost_outbox" if producer.to_outbox else "webhook_events"
+    # Not webhook_events, since applications have tables of that name too.
+    return "fencepost_outbox" if producer.to_outbox else "webhook_tenant_outbox"
 
 
 def _make_statement_runner(

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
-from typing import Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from fencepost.connections.on_psycopg import disable_prepared_statements
@@ -30,8 +30,9 @@ WHAT_TO_USE_ADVICE: Final = (
 _HAS_WRITTEN_AND_HAS_TABLE_SQL: Final = """
 SELECT txid_current_if_assigned() IS NOT NULL
        AND ({row_locks_count}
-            OR EXISTS (SELECT FROM pg_catalog.pg_locks
-                        WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')),
+            OR EXISTS (SELECT FROM pg_catalog.pg_locks, pg_catalog.pg_class c
+                        WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'
+                          AND c.oid = relation AND c.relkind <> 'S')),
        EXISTS (SELECT FROM pg_catalog.pg_class
                 WHERE relname = '{table}' AND has_schema_privilege(relnamespace, 'USAGE'))
 """
@@ -152,7 +153,8 @@ def _is_reader(session: AnyConnection, connection: AnyConnection) -> bool:
     """Return whether the session parts reads from writes, and this is not its writer."""
     with suppress(Exception):  # an application's get_bind can fail in any way without a model
         writer = _default_write_bind(session).engine
-        return writer not in {session.get_bind().engine, connection.engine}
+        reader = session.get_bind(None, clause=_sample_table().select()).engine
+        return writer not in {reader, connection.engine}
     return False
 
 
@@ -173,7 +175,8 @@ def _default_write_bind(session: AnyConnection) -> AnyConnection:
     try:
         with _as_if_flushing(session):
             with suppress(Exception):  # a router may know every table but ours
-                return session.get_bind(None, clause=_sample_write())
+                # An UPDATE, since some routers ignore INSERT.
+                return session.get_bind(None, clause=_sample_table().update())
             return session.get_bind()
     except Exception as error:  # an application's get_bind can fail in any way without a model
         raise NotInTransactionError(
@@ -182,11 +185,11 @@ def _default_write_bind(session: AnyConnection) -> AnyConnection:
 
 
 @cache
-def _sample_write() -> object:
-    """Return a statement to route, never to run: an UPDATE, since some routers ignore INSERT."""
+def _sample_table() -> Any:  # noqa: ANN401 - SQLAlchemy is not a dependency
+    """Return a table for statements that are routed, but never run."""
     from sqlalchemy import MetaData, Table  # noqa: PLC0415 - not a dependency
 
-    return Table("webhook_events", MetaData()).update()
+    return Table("webhook_events", MetaData())
 
 
 @contextmanager

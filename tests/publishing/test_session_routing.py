@@ -68,6 +68,11 @@ class FlushRoutingSession(RoutingSession):
         return self._flushing
 
 
+class SelectRoutingSession(RoutingSession):
+    def is_write(self, clause):
+        return not isinstance(clause, sqlalchemy.Select)
+
+
 class ManualRoutingSession(RoutingSession):
     def is_write(self, _clause):
         return self.info.get("is_writing")
@@ -159,12 +164,14 @@ def test_failed_commit_of_a_routing_session_leaves_no_event_or_inbox_row(
     assert committed() == (0, 0, 0)
 
 
-def test_row_locked_on_the_reader_does_not_draw_the_event_there(new_engine, send, committed):
-    with RoutingSession(info={"writer": new_engine(), "reader": new_engine()}) as session:
+@pytest.mark.parametrize("kind", [RoutingSession, SelectRoutingSession])
+def test_row_locked_on_the_reader_does_not_draw_the_event_there(new_engine, send, committed, kind):
+    with kind(info={"writer": new_engine(), "reader": new_engine()}) as session:
         session.add(Note())
         session.commit()
         for _ in range(REPEATS):
             session.scalars(select(Note).with_for_update()).one()
+            session.scalar(select(sqlalchemy.func.nextval("orders_id_seq")))
             before_the_change(session, send)
             with pytest.raises(IntegrityError):
                 session.commit()
@@ -352,6 +359,8 @@ def audit(request, fresh_database, new_engine):
             "autocommit": lambda: new_engine(isolation_level="AUTOCOMMIT"),
         }[request.param]()
         Note.__table__.create(engine, checkfirst=True)
+        with engine.begin() as conn:  # a name that applications use too
+            conn.execute(text("CREATE TABLE IF NOT EXISTS webhook_events (id int)"))
         yield engine
         engine.dispose()
 
