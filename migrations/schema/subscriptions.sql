@@ -327,14 +327,14 @@ CREATE FUNCTION webhook_correct_future_times() RETURNS void
     SET search_path TO 'public', 'pg_temp'
     AS $$
 DECLARE
-    -- The true time is unknown. Take one before every event that waits, or whose transaction is about to commit.
+    -- The true time is unknown. Take one well before every event that waits, also in a source or an open transaction.
     early timestamptz;
 BEGIN
     IF NOT EXISTS (SELECT FROM webhook_subscriptions s WHERE greatest(s.created_at, s.types_since, s.tenant_since) > fencepost_now())
        AND NOT EXISTS (SELECT FROM webhook_discard_rules r WHERE r.until > fencepost_now()) THEN
         RETURN;
     END IF;
-    early := (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 minute' FROM webhook_outboxes o);
+    early := (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 day' FROM webhook_outboxes o);
     UPDATE webhook_subscriptions s
        SET created_at = CASE WHEN s.created_at > fencepost_now() THEN early ELSE s.created_at END,
            types_since = CASE WHEN s.types_since > fencepost_now() THEN early ELSE s.types_since END,

@@ -3,6 +3,7 @@
 from contextlib import closing
 from datetime import timedelta
 
+import psycopg
 import pytest
 
 from fencepost.receiver import RefusedError, verify
@@ -11,7 +12,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import DeleteExpiredRecordsStep
 from fencepost.worker.worker import Worker
 from support.commands import Commands
-from support.factories import pass_time
+from support.factories import fan_out, pass_time
 from support.receiver import Receiver
 from support.workers import WorkerThread
 
@@ -102,6 +103,22 @@ def test_discard_under_a_fast_clock_spares_later_events(
         monkeypatch.setattr(DeleteExpiredRecordsStep, "__call__", lambda _: 60)
         assert delivered(settings, db_url, receiver, 1)[0].header("webhook-id") == id_
     commands.run("subscription", "backfill", "shop", *ACME, "--from=-1d", "--dry-run")
+
+
+@pytest.mark.slow
+def test_event_that_commits_long_after_the_correction_arrives(db, db_url, commands, settings):
+    with Receiver() as receiver, psycopg.connect(db_url) as application:
+        publish(db)
+        fan_out(db)
+        pass_time(db, FAST)
+        commands.run("subscription", "add", "shop", receiver.url, *ACME)
+        pass_time(db, 0)
+        id_ = publish(application)
+        pass_time(db, 600)
+        run_upkeep(db_url)
+        application.commit()
+        assert delivered(settings, db_url, receiver, 1)[0].header("webhook-id") == id_
+    commands.run("verify")
 
 
 @pytest.mark.slow
