@@ -139,7 +139,8 @@ def test_256_kib_to_slow_endpoints_add_at_most_50_mb(
     superuser_url, environ, keyring, endpoint_keyring, tmp_path, events, endpoints, via, least_sent
 ):
     payload, producer = b'"%s"' % (b"x" * (256 * 1024 - 2)), Producer(keyring=keyring)
-    given = environ(superuser_url, transport="native", deadline_seconds=120)
+    # Slots are rationed once a quarter of them hang, which a slow machine notices before the end.
+    given = environ(superuser_url, transport="native", deadline_seconds=120, concurrency=4096)
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         silent_receiver() as (url, read),
