@@ -139,7 +139,8 @@ class ReceiverProgram(Running):
     @property
     def requests(self) -> list[Received]:
         """Every request so far, from the receiver's log."""
-        lines = map(json.loads, self._requests.read_bytes().splitlines())
+        *complete, _being_written = self._requests.read_bytes().split(b"\n")
+        lines = map(json.loads, complete)
         return [
             Received(
                 at=line["at"],
