@@ -231,14 +231,15 @@ def test_server_has_every_module_and_creates_a_test_database(site, fresh_databas
         site.python("server", APPLICATIONS_TEST, DATABASE_URL=url)
 
 
-@pytest.mark.parametrize("has_click", [False, True])
+@pytest.mark.parametrize("lacks_only_yaml", [False, True])
 def test_command_without_the_server_extra_says_what_to_install(
-    site, installed, tmp_path, has_click
+    site, installed, tmp_path, lacks_only_yaml
 ):
     """An application often has some of the server's libraries for itself."""
     (packages,) = installed("server").parent.glob("lib/*/site-packages")
-    if has_click:
-        (tmp_path / "click").symlink_to(packages / "click")
+    for package in packages.iterdir() if lacks_only_yaml else ():
+        if package.name != "yaml":
+            (tmp_path / package.name).symlink_to(package)
     command = ("fencepost", "event-type", "import", ROOT / "docs/openapi.json")
     said = site.run("client", *command, status=1, PYTHONPATH=str(tmp_path))
     assert re.fullmatch(r".*: pip install 'fencepost\[server\]'", said)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fencepost.relay.times import LocalAndSourceTime, estimate_publish_time
-from support.factories import make_subscription
+from support.factories import make_subscription, pass_time
 
 HOUR = 3600
 
@@ -47,6 +47,7 @@ def test_an_endpoint_that_was_added_while_a_row_waited_does_not_get_it(app, ours
     app.insert()
     make_subscription(records.conn, created_at=datetime.now(UTC) + timedelta(seconds=0.5))
     ours.drain(ours.take_over(relay))
+    pass_time(records.conn, 1)  # or that time would be taken for one of a fast clock
     assert recipients(ours, records) == [earlier]
 
 
