@@ -6,7 +6,7 @@ import html
 import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -105,9 +105,11 @@ def test_rotation_uses_the_chosen_overlap_and_reveal_shows_the_new_secret(
     page = read(customer.post(rotate, data={"overlap_seconds": "soon"}), 422)
     assert 'id="fault-overlap_seconds"' in page
     assert records.value(ends) is None
-    for seconds in (0, 3600, 86_400):
+    long_ago = datetime.fromtimestamp(0, UTC)  # so that setting the clock back revives no secret
+    end_by_overlap = {0: long_ago, 3600: now + timedelta(hours=1), 86_400: now + timedelta(days=1)}
+    for seconds, end in end_by_overlap.items():
         page = read(customer.post(rotate, data={"overlap_seconds": seconds}))
-        assert records.value(ends) == now + timedelta(seconds=seconds)
+        assert records.value(ends) == end
         assert said(read(customer.post(reveal)), "secret") == said(page, "secret")
     records.conn.execute("UPDATE webhook_signing_secrets SET sealed = 'spoilt'")
     read(customer.post(reveal), 409)
