@@ -8,9 +8,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, get_type_hints
 
 _RULE_PATTERN: Final = re.compile(r"\bexclude=True|\bexclude_if=|\b(Plain|Wrap)Serializer\(")
+_resolve_annotations: Final = lru_cache(maxsize=1024)(get_type_hints)
 
 
 def dump_model(model: Any) -> object:  # noqa: ANN401 - Pydantic is not a dependency
@@ -33,12 +34,22 @@ def dump_dataclass(value: object, fallback: Callable[[object], object]) -> objec
 @lru_cache(maxsize=1024)
 def adapter_for(kind: type) -> Any:  # noqa: ANN401
     """Return a class's TypeAdapter. Raises whatever Pydantic raises if it cannot describe it."""
-    return sys.modules["pydantic"].TypeAdapter(kind)
+    adapter = sys.modules["pydantic"].TypeAdapter(kind)
+    len(adapter.core_schema)  # raises for an unresolved annotation, so that nothing is cached
+    return adapter
+
+
+def has_rules(kind: type) -> bool:
+    """Return whether a dataclass is Pydantic's, or has Pydantic omit or rewrite a field."""
+    try:
+        _resolve_annotations(kind)
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        return _look_for_rules(kind, is_resolved=False)
+    return _look_for_rules(kind, is_resolved=True)
 
 
 @lru_cache(maxsize=1024)
-def has_rules(kind: type) -> bool:
-    """Return whether a dataclass is Pydantic's, or has Pydantic omit or rewrite a field."""
+def _look_for_rules(kind: type, *, is_resolved: bool) -> bool:  # noqa: ARG001 - for the cache
     if hasattr(kind, "__pydantic_serializer__"):
         return True
     try:

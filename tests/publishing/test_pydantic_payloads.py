@@ -95,6 +95,16 @@ def test_dataclass_that_pydantic_cannot_describe_is_refused_only_if_it_has_a_rul
         sent(make_dataclass("Payment", [secret, unresolved])(CARD, 7))
 
 
+def test_rule_is_found_once_its_annotation_can_be_resolved(monkeypatch):
+    @dataclass
+    class Payment:
+        card: "DefinedLater"  # noqa: F821
+
+    assert sent(Payment("")) == {"card": ""}
+    monkeypatch.setitem(globals(), "DefinedLater", Masked)
+    assert sent(Payment(CARD)) == {"card": "1111"}
+
+
 def test_plain_dataclass_without_such_rules_keeps_its_bytes():
     class Card(BaseModel):
         number: Masked = CARD
