@@ -128,7 +128,7 @@ def build_filter_and_limit_nodes(
 
 
 def note_if_period_is_empty(db: Session, scope: DeliveryFilter) -> None:
-    """Say so if --from and --to leave no time. That is no error, since a script may mean it."""
+    """Warn if --from and --to leave no time. That is no error, since a script may mean it."""
     if scope.since is None:
         return
     now = read_database_time(db.conn)

@@ -33,7 +33,7 @@ from fencepost.store.configuration.subscriptions import revoke_old_secrets, rota
 from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
 from fencepost.store.publishing import compression
-from fencepost.store.sending import bulk, holds
+from fencepost.store.sending import bulk, fanout, holds
 from fencepost.store.sending.discards import draft_discard
 from fencepost.store.sending.replays import draft_replay
 from fencepost.worker.deferrals import ReviewDeferralsStep
@@ -185,6 +185,7 @@ class Simulation:
             row = self.root.execute("SELECT webhook_publish('a.b', %s)", (payload,)).fetchone()
             assert row is not None
             self.witness.payloads[row[0]] = payload
+            self.witness.owed |= {(row[0], id_) for id_ in self.witness.secrets}
 
     def answer(self, which: int, reply: AttemptResult) -> bool:
         """Respond to one open request. Return False if there is none."""
@@ -429,6 +430,7 @@ class Simulation:
                 " SELECT event_id, 'in the outbox', created_at FROM webhook_outboxes"
             ).fetchall()
             if not left:
+                self.witness.check_nothing_is_owed()
                 return
             self.wait(3600)
         raise AssertionError(f"these are left for ever: {left}")
@@ -500,6 +502,16 @@ def remove(simulation: Simulation, which: int) -> None:
     simulation.subscribe(max_in_flight=1 + which)
 
 
+def add_under_fast_clock(simulation: Simulation, which: int) -> None:
+    """Add a subscription while the clock is a month fast. A worker may then notice, or not."""
+    month = timedelta(days=30).total_seconds()
+    simulation.wait(month)
+    simulation.subscribe()
+    simulation.wait(-month)
+    if which % 2:
+        fanout.correct_future_times(simulation.root)
+
+
 def rotate(simulation: Simulation, which: int) -> None:
     id_ = _subscription(simulation, which)
     _, secret = rotate_signing_secret(
@@ -533,6 +545,7 @@ def kill(simulation: Simulation, which: int) -> None:
 ACTS: Final[Sequence[Act]] = (
     *[replay] * 4, *[discard] * 2, *[replay_many] * 3, *[discard_many] * 2, pause, resume, resume,
     remove, rotate, revoke, change_keys, restart, kill, hold, release, release,
+    add_under_fast_clock,
 )  # fmt: skip
 
 
@@ -570,6 +583,8 @@ class Witness:
         """Every signing secret that each subscription has had."""
         self.payloads: dict[UUID, bytes] = {}
         """What was published, by event."""
+        self.owed: set[tuple[UUID, UUID]] = set()
+        """Each event, with each subscription from before it that has had no request for it."""
         self.requests: list[Received] = []
         self.holds: dict[UUID, int] = {}
         """For each standing hold, how many attempts had been recorded when it began."""
@@ -586,6 +601,15 @@ class Witness:
         """A request may still leave during a hold, but only if its attempt was recorded before."""
         if self.holds and self._count_attempts() > min(self.holds.values()):
             self.wrong.append("an attempt was recorded during a hold")
+
+    def check_nothing_is_owed(self) -> None:
+        """An event may stay unsent only as a dead letter, or if its subscription is removed."""
+        excused = self._conn.execute(
+            "SELECT event_id, subscription_id FROM webhook_deliveries WHERE current_state = 'DLQ'"
+            " UNION ALL SELECT e.id, s.id FROM webhook_events e, webhook_subscriptions s"
+            " WHERE s.removed_at IS NOT NULL"
+        )
+        assert self.owed - set(excused) == set()
 
     def _count_attempts(self) -> int:
         return self._conn.execute(
@@ -614,6 +638,7 @@ class Witness:
         if not headers["Fencepost-Event-Type"].startswith("fencepost."):
             assert request.body == self.payloads[event_id]
         verify(request.body, headers, self.secrets[found[0]], now=now)
+        self.owed.discard((event_id, found[0]))
         if "Fencepost-Test" in headers:
             return
         overtaken = self._conn.execute(

@@ -160,6 +160,8 @@ def test_invariants_hold_in_a_scripted_sequence_with_every_common_case() -> None
         (story.fail, 0, "fanout", "lost"),
         (story.act, acts.remove, 0),
         (story.stall, 1, "fanout", 1, acts.release),
+        (story.act, acts.add_under_fast_clock, 0),
+        (story.go_on, 1, 1),
     ]
     try:
         for step, *arguments in steps:

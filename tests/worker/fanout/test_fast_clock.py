@@ -60,7 +60,7 @@ def run_upkeep(db_url):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_reached", [False, True], ids=["at once", "when the clock catches up"])
+@pytest.mark.parametrize("is_reached", [False, True], ids=["right away", "when that time comes"])
 @pytest.mark.parametrize("edit", EDITS)
 def test_events_reach_an_endpoint_that_was_edited_under_a_fast_clock(
     db, db_url, commands, settings, monkeypatch, edit, is_reached
@@ -84,7 +84,7 @@ def test_events_reach_an_endpoint_that_was_edited_under_a_fast_clock(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_reached", [False, True], ids=["at once", "when the clock catches up"])
+@pytest.mark.parametrize("is_reached", [False, True], ids=["right away", "when that time comes"])
 @pytest.mark.parametrize("since", ["-1h", "-3h"])
 def test_discard_under_a_fast_clock_spares_later_events(
     db, db_url, commands, settings, monkeypatch, since, is_reached
