@@ -500,7 +500,7 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementG
 @cache
 def _qualify_sql_with_schema(statement: str, schema: str) -> str:
     quoted = '"' + schema.replace('"', '""').replace("%", "%%") + '"'
-    return statement.replace("{node_argument}", _SQL.node_argument).replace("{schema}", quoted)
+    return statement.replace("{schema}", quoted)
 
 
 def _can_use_simple_sql(event: NewEvent) -> bool:

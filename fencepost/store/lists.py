@@ -49,13 +49,11 @@ The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equiv
 """
 MAX_SUCCESS_STATUS = 299
 """The highest 2xx status. Higher ones are failures, which have a partial index."""
-_IS_DEFERRED = load_named_statements("sending/deferrals.sql").is_deferred
-IS_STILL_DEFERRED_SQL = _SQL.is_still_deferred.format(is_deferred=_IS_DEFERRED)
 _DELIVERY_PHASE_PREDICATES = {
     Phase.WAITING: _SQL.is_due,
-    Phase.SLEEPING: _SQL.is_due_later.format(is_deferred=_IS_DEFERRED),
-    Phase.DOWN: f"{IS_STILL_DEFERRED_SQL} AND d.deferred_for = 'endpoint'",
-    Phase.ON_HOLD: f"{IS_STILL_DEFERRED_SQL} AND d.deferred_for = 'hold'",
+    Phase.SLEEPING: _SQL.is_due_later,
+    Phase.DOWN: f"{_SQL.is_still_deferred} AND d.deferred_for = 'endpoint'",
+    Phase.ON_HOLD: f"{_SQL.is_still_deferred} AND d.deferred_for = 'hold'",
     Phase.INFLIGHT: _SQL.is_leased,
     Phase.PARKED: _SQL.is_dead_letter,
 }
@@ -106,11 +104,6 @@ def is_bound_to_tenant(conn: Connection[Any]) -> bool:
 def force_index_order(conn: Connection[Any]) -> None:
     """Have this transaction read indexes in order, for queues that outgrow their statistics."""
     conn.execute(_SQL.force_index_order)
-
-
-def is_brought_forward_sql(row: str) -> sql.Composed:
-    """Return the condition that the trail row with this alias is a retry brought forward."""
-    return sql.SQL(_SQL.is_brought_forward).format(row=sql.Identifier(row))
 
 
 def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
@@ -284,17 +277,13 @@ def _counted_in_rollup_conditions(
 
 def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
     if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
-        return sql.SQL(getattr(_SQL, f"is_counted_as_{statistic}")).format(
-            a_is_brought_forward=is_brought_forward_sql("a"),
-            e_is_brought_forward=is_brought_forward_sql("e"),
-        )
+        return sql.SQL(getattr(_SQL, f"is_counted_as_{statistic}"))
     is_held = statistic == SegmentKind.HELD
     kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
     rules = [rule for rule in SEGMENT_KIND_RULES if rule.kind is kind]
-    due = sql.SQL(_SQL.retry_due_at)
     return sql.SQL(_SQL.is_counted_in_segment_duration).format(
         states=[str(rule.state) for rule in rules],
-        duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")).format(retry_due_at=due),
+        duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")),
         held_reasons=[str(reason) for reason in HELD_REASONS],
         is_held=is_held if kind is SegmentKind.WAITING else None,
     )
@@ -313,7 +302,7 @@ def query_by_key_or_ref(
 ) -> tuple[sql.Composable, dict[str, Any]]:
     """Return a query and its parameters for the ids of events with this key or reference."""
     of_tenants = _SQL.search_tenants_condition if tenants else _SQL.no_condition
-    query = sql.SQL(_SQL.find_events_by_key_or_ref).format(tenants_condition=sql.SQL(of_tenants))
+    query = sql.SQL(_SQL.find_events_by_key_or_ref).format(of_tenants=sql.SQL(of_tenants))
     return query, {
         # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
         # encoding might reject other characters.

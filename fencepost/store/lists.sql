@@ -11,9 +11,6 @@ SELECT current_user = 'fencepost_tenant'
 SELECT set_config(name, 'off', true)
   FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
 
--- name: no_condition
-true
-
 -- name: ids_condition
 d.id = ANY (%(f_id)s)
 
@@ -32,9 +29,6 @@ d.subscription_id = ANY (%(f_sub)s)
 -- name: states_condition
 d.current_state IN ({states})
 
--- name: is_waiting
-d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-
 -- name: is_leased
 d.worker_id IS NOT NULL
 
@@ -42,15 +36,11 @@ d.worker_id IS NOT NULL
 d.dead_at IS NOT NULL
 
 -- name: is_due
-d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at <= fencepost_now()
+{is_waiting} AND d.next_attempt_at <= fencepost_now()
 
 -- name: is_due_later
-d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fencepost_now()
+{is_waiting} AND d.next_attempt_at > fencepost_now()
 AND ({is_deferred}) IS NOT TRUE
-
--- name: is_still_deferred
--- A delivery whose last request is due no longer waits for its endpoint.
-{is_deferred} AND d.next_attempt_at > fencepost_now()
 
 -- name: event_type_condition
 d.event_type LIKE ANY (%(f_type)s::text[])
@@ -113,12 +103,12 @@ d.attempt_count <= %(f_max_attempts)s
 -- name: find_events_by_key_or_ref
 SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
 UNION ALL
-SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {tenants_condition}
+SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {of_tenants}
 UNION ALL
 -- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
 SELECT k.event_id FROM unnest(%(f_q_hashes)s::uuid[]) AS h(hash)
  CROSS JOIN LATERAL (
-       SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {tenants_condition} OFFSET 0) k
+       SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = h.hash AND {of_tenants} OFFSET 0) k
 
 -- name: search_by_key_condition
 -- ANY (ARRAY(...)) lets the planner use the index on event_id, even inside an OR.
@@ -136,7 +126,7 @@ d.replay_id = %(f_replay)s
 -- name: is_counted_in_statistic
 -- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
 -- statistics/rollups.sql, that row's own time decides which period it belongs to. Row b is the one before it.
-d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND d.event_type NOT LIKE 'fencepost.%%'
+d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND NOT {is_own_type(d.event_type)}
 AND (SELECT true
        FROM webhook_delivery_attempts a
       CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts b
@@ -159,19 +149,14 @@ a.state = 'RETRIED' AND b.state = 'FAILED' AND b.detail ->> 'class' IS DISTINCT 
 -- name: is_counted_as_dead
 a.state = 'DLQ' AND b.state <> 'DISCARDED'
 
--- name: is_brought_forward
--- TrailRow.is_brought_forward, in SQL. Tenants' views call the worker "an operator".
-{row}.state = 'REPLAYED' AND {row}.detail ->> 'reason' = 'the endpoint is back'
-AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
-
 -- name: is_counted_as_replayed
-a.state = 'REPLAYED' AND ({a_is_brought_forward}) IS NOT TRUE
+a.state = 'REPLAYED' AND ({is_brought_forward(a)}) IS NOT TRUE
 
 -- name: is_counted_as_total
 a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'
 AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detail ->> 'backfill' IS NULL)
        FROM webhook_delivery_attempts e WHERE e.delivery_id = a.delivery_id AND e.seq < a.seq
-     HAVING NOT bool_or(e.state = 'REPLAYED' AND ({e_is_brought_forward}) IS NOT TRUE))
+     HAVING NOT bool_or(e.state = 'REPLAYED' AND ({is_brought_forward(e)}) IS NOT TRUE))
     >= %(f_min_ms)s * interval '1 millisecond'
 
 -- name: is_counted_in_segment_duration

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, LiteralString, TypeVar, cast
+from typing import Any, Final, LiteralString, NamedTuple, TypeVar, cast
 from uuid import UUID
 
 import psycopg
@@ -19,25 +19,50 @@ from psycopg.rows import RowFactory
 
 _RowT = TypeVar("_RowT")
 
-_STATEMENT_NAME_PATTERN = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
+_STATEMENT_NAME_PATTERN = re.compile(r"^-- name: (\w+)(?:\((.+)\))?$", re.MULTILINE)
+_HOLE_PATTERN = re.compile(r"\{(\w+)(?:\((.+?)\))?\}")
+_COMMENT_LINE_PATTERN = re.compile(r"^ *--.*\n?", re.MULTILINE)
 _NAMED_PARAM_PATTERN = re.compile(r"%\((\w+)\)s")
 _SQL_FOLDER = Path(__file__).parent
 
 
-class NamedStatements:
-    """The named statements of one ``.sql`` file, as attributes."""
+class _Fragment(NamedTuple):
+    text: str
+    parameters: Sequence[str] = ()
 
-    def __init__(self, statements: dict[str, LiteralString]) -> None:
-        self._statements = statements
+
+class NamedStatements:
+    """The statements of one ``.sql`` file, as attributes. Each follows a line ``-- name: …``.
+
+    A hole such as ``{is_deferred}`` is filled with the fragment of that name: one of the same file,
+    of ``conditions.sql``, or of ``constants``. ``-- name: is_own_event(row)`` declares a fragment
+    with an argument, which ``{is_own_event(d)}`` passes. Other holes are left to the caller.
+
+    Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
+    """
+
+    def __init__(self, file: str, **constants: object) -> None:
+        self._own = _read_fragments(file)
+        given = {name: _Fragment(str(value)) for name, value in constants.items()}
+        self._fragments = _read_fragments("conditions.sql") | self._own | given
 
     def __getattr__(self, name: str) -> LiteralString:
-        try:
-            return self._statements[name]
-        except KeyError:
-            raise AttributeError(name) from None
+        if name not in self._fragments:
+            raise AttributeError(name)
+        text = vars(self)[name] = _HOLE_PATTERN.sub(self._fill, self._fragments[name].text)
+        return cast("LiteralString", text)  # it comes from our own files, never from input
 
     def __iter__(self) -> Iterator[tuple[str, LiteralString]]:
-        return iter(self._statements.items())
+        return ((name, getattr(self, name)) for name in self._own)
+
+    def _fill(self, hole: re.Match[str]) -> str:
+        name, arguments = hole.groups()
+        if name not in self._fragments:
+            return hole[0]
+        text, parameters = self._fragments[name]
+        for parameter, argument in zip(parameters, _split_list(arguments), strict=True):
+            text = text.replace(f"{{{parameter}}}", argument)
+        return _HOLE_PATTERN.sub(self._fill, _COMMENT_LINE_PATTERN.sub("", text).strip())
 
 
 def read_whole_sql_file(file: str) -> str:
@@ -46,20 +71,25 @@ def read_whole_sql_file(file: str) -> str:
 
 
 @cache
-def load_named_statements(file: str) -> NamedStatements:
-    """Read a ``.sql`` file: each statement follows a line ``-- name: verb_object``.
-
-    Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
-    """
-    parts = _STATEMENT_NAME_PATTERN.split(read_whole_sql_file(file))
-    names = parts[1::2]
-    texts = parts[2::2]
+def _read_fragments(file: str) -> dict[str, _Fragment]:
+    _, *parts = _STATEMENT_NAME_PATTERN.split(read_whole_sql_file(file))
+    names = parts[::3]
     if len(set(names)) != len(names):
         raise ValueError(f"{file} names a statement twice")
-    # The cast to LiteralString is safe: the SQL comes from our own files, never from input.
-    return NamedStatements(
-        {name: cast("LiteralString", text.strip()) for name, text in zip(names, texts, strict=True)}
-    )
+    return {
+        name: _Fragment(text.strip(), _split_list(parameters))
+        for name, parameters, text in zip(names, parts[1::3], parts[2::3], strict=True)
+    }
+
+
+def _split_list(text: str | None) -> list[str]:
+    return text.split(", ") if text else []
+
+
+@cache
+def load_named_statements(file: str, **constants: object) -> NamedStatements:
+    """Read a ``.sql`` file of the store. ``constants`` are pieces of SQL, and are not quoted."""
+    return NamedStatements(file, **constants)
 
 
 def fetch_all_with_raw_cursor(

@@ -27,10 +27,8 @@ SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)
 
 -- name: list_unsupported_workers
 -- Running workers older than 0.6.0.
--- They send a heartbeat every third of a lease, and count as gone after a minute without one.
-SELECT worker_id, version FROM webhook_workers
- WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.', '0.4.', '0.5.') AND state <> 'stopped'
-   AND beat_at > fencepost_now() - interval '1 minute'
+SELECT worker_id, version FROM webhook_workers w
+ WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.', '0.4.', '0.5.') AND {may_worker_be_alive}
  ORDER BY worker_id
 
 -- name: list_replication_subscribers

@@ -348,9 +348,7 @@ def test_later_of_two_database_copies_from_before_an_upgrade_is_paused(app, ours
 
     def read_reader(side):
         sql = load_named_statements("relay/readers.sql")
-        return side.conn.execute(
-            sql.list_reader_ids.format(reader=sql.reader_id), {"names": ["billing"]}
-        ).fetchone()
+        return side.conn.execute(sql.list_reader_ids, {"names": ["billing"]}).fetchone()
 
     earlier, later = sorted((ours, staging), key=read_reader)[::order]
     earlier.drain(first := earlier.relay())

@@ -55,7 +55,6 @@ from fencepost.store.queries import load_named_statements
 from fencepost.text import check_single_line_text
 
 _SQL = load_named_statements("access/accounts.sql")
-_USER_COLUMNS = sql.SQL(_SQL.user_columns)
 _UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
 _BOUND_TOKENS_TABLE = "webhook_tenant_tokens"
 
@@ -87,7 +86,7 @@ def add_user(
     name = check_user_name(name)
     role = validate_role_name(role)
     params = {"name": name, "name_key": normalize_user_name(name), "password_hash": password_hash}
-    added = _fetch_user(conn, _SQL.add_user, params | {"role": role})
+    added = fetch_one(conn, User, _SQL.add_user, params | {"role": role})
     if added is None:
         raise ConflictError(f"There is a user named {name!r} already.")
     _audit_user_change(conn, added, actor, "user.add", role=role)
@@ -96,18 +95,17 @@ def add_user(
 
 def list_users(conn: Connection[Any]) -> list[User]:
     """List all users by name, including disabled ones."""
-    query = sql.SQL(_SQL.list_users).format(columns=_USER_COLUMNS)
-    return fetch_all(conn, User, query)
+    return fetch_all(conn, User, _SQL.list_users)
 
 
 def get_user_by_id(conn: Connection[Any], user_id: UUID) -> User:
     """Return the user with this id."""
-    return _user_or_not_found(_fetch_user(conn, _SQL.get_user_by_id, {"id": user_id}), user_id)
+    return _user_or_not_found(fetch_one(conn, User, _SQL.get_user_by_id, {"id": user_id}), user_id)
 
 
 def get_user_by_name(conn: Connection[Any], name: str) -> User:
     """Return the user with this name, or raise NotFoundError."""
-    user = _fetch_user(conn, _SQL.get_user_by_name, {"name_key": normalize_user_name(name)})
+    user = fetch_one(conn, User, _SQL.get_user_by_name, {"name_key": normalize_user_name(name)})
     if user is None:
         raise NotFoundError(f"There is no user named {name!r}.")
     return user
@@ -176,12 +174,12 @@ def sync_sso_user(
     require_transaction(conn)
     identity = {"issuer": issuer, "subject": subject}
     names = _numbered_user_name_variants(name)
-    while (user := _fetch_user(conn, _SQL.lock_sso_user, identity)) is None:
+    while (user := fetch_one(conn, User, _SQL.lock_sso_user, identity)) is None:
         if role is None:
             return None
         name = next(names)
         params = identity | {"name": name, "name_key": normalize_user_name(name), "role": role}
-        if added := _fetch_user(conn, _SQL.add_sso_user, params):
+        if added := fetch_one(conn, User, _SQL.add_sso_user, params):
             _audit_user_change(conn, added, SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity)
     if role is None:
         delete_sessions_and_links(conn, user.id)
@@ -213,7 +211,7 @@ def _lock_user(conn: Connection[Any], user_id: UUID, *, removes_admin: bool = Fa
     require_transaction(conn)
     if removes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
         raise ConflictError("They are the last admin; make another user an admin first.")
-    return _user_or_not_found(_fetch_user(conn, _SQL.lock_user, {"id": user_id}), user_id)
+    return _user_or_not_found(fetch_one(conn, User, _SQL.lock_user, {"id": user_id}), user_id)
 
 
 def _update_user(
@@ -226,14 +224,10 @@ def _update_user(
     **details: str,
 ) -> User:
     params = {"id": user_id, "role": None, "password_hash": None, "disabled": None, **changes}
-    changed = _user_or_not_found(_fetch_user(conn, _SQL.update_user, params), user_id)
+    changed = _user_or_not_found(fetch_one(conn, User, _SQL.update_user, params), user_id)
     delete_sessions_and_links(conn, user_id)
     _audit_user_change(conn, changed, actor, action, **details)
     return changed
-
-
-def _fetch_user(conn: Connection[Any], query: str, params: dict[str, Any]) -> User | None:
-    return fetch_one(conn, User, sql.SQL(query).format(columns=_USER_COLUMNS), params)
 
 
 def _user_or_not_found(user: User | None, user_id: UUID) -> User:
@@ -409,12 +403,11 @@ def revoke_tokens_named(conn: Connection[Any], name: str, *, actor: str) -> None
 
 def list_descendant_tokens(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
     """List the valid tokens that a token created, directly or indirectly, oldest first."""
-    query = sql.SQL(_SQL.list_descendant_tokens).format(columns=sql.SQL(_SQL.token_columns))
-    return fetch_all(conn, ApiToken, query, {"id": token_id})
+    return fetch_all(conn, ApiToken, _SQL.list_descendant_tokens, {"id": token_id})
 
 
 def _compose_token_query(table: str, query: str) -> sql.Composed:
-    return sql.SQL(query).format(tokens=sql.Identifier(table), columns=sql.SQL(_SQL.token_columns))
+    return sql.SQL(query).format(tokens=sql.Identifier(table))
 
 
 def _fetch_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:

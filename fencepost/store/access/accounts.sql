@@ -7,29 +7,29 @@ u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer
 INSERT INTO webhook_users AS u (id, name, name_key, password_hash, role)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(name_key)s, %(password_hash)s, %(role)s)
 ON CONFLICT (name_key) DO NOTHING
-RETURNING {columns}
+RETURNING {user_columns}
 
 -- name: add_sso_user
 -- Add nothing if the name is taken, or if a concurrent login has already added this person.
 INSERT INTO webhook_users AS u (id, name, name_key, password_hash, role, issuer, subject)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(name_key)s, '!', %(role)s, %(issuer)s, %(subject)s)
 ON CONFLICT DO NOTHING
-RETURNING {columns}
+RETURNING {user_columns}
 
 -- name: lock_sso_user
-SELECT {columns} FROM webhook_users u WHERE u.issuer = %(issuer)s AND u.subject = %(subject)s FOR NO KEY UPDATE
+SELECT {user_columns} FROM webhook_users u WHERE u.issuer = %(issuer)s AND u.subject = %(subject)s FOR NO KEY UPDATE
 
 -- name: list_users
-SELECT {columns} FROM webhook_users u ORDER BY u.name_key
+SELECT {user_columns} FROM webhook_users u ORDER BY u.name_key
 
 -- name: get_user_by_name
-SELECT {columns} FROM webhook_users u WHERE u.name_key = %(name_key)s
+SELECT {user_columns} FROM webhook_users u WHERE u.name_key = %(name_key)s
 
 -- name: get_user_by_id
-SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s
+SELECT {user_columns} FROM webhook_users u WHERE u.id = %(id)s
 
 -- name: lock_user
-SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s FOR NO KEY UPDATE
+SELECT {user_columns} FROM webhook_users u WHERE u.id = %(id)s FOR NO KEY UPDATE
 
 -- name: lock_admins
 -- Lock all enabled admins.
@@ -43,7 +43,7 @@ UPDATE webhook_users u
        disabled_at = CASE WHEN %(disabled)s::boolean IS NULL THEN u.disabled_at
                           WHEN %(disabled)s THEN coalesce(u.disabled_at, fencepost_now()) END
  WHERE u.id = %(id)s
-RETURNING {columns}
+RETURNING {user_columns}
 
 -- name: token_columns
 id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant, created_by
@@ -52,44 +52,44 @@ id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant
 INSERT INTO {tokens} (id, name, secret_hash, role, scopes, expires_at, tenant, created_by, parent_id)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s,
         least(fencepost_now() + %(life)s, %(ends_by)s), %(tenant)s, %(actor)s, %(parent_id)s)
-RETURNING {columns}
+RETURNING {token_columns}
 
 -- name: add_given_token
 INSERT INTO {tokens} (id, name, secret_hash, role, created_by)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, 'admin', %(actor)s)
 ON CONFLICT (secret_hash) DO NOTHING
-RETURNING {columns}
+RETURNING {token_columns}
 
 -- name: find_given_token
-SELECT {columns} FROM {tokens} WHERE secret_hash = %(secret_hash)s
+SELECT {token_columns} FROM {tokens} WHERE secret_hash = %(secret_hash)s
 
 -- name: lock_token
 -- Lock a token while it creates a child token.
 -- A concurrent revocation then waits, and so lists the new child in the audit log.
-SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
+SELECT {token_columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
 
 -- name: list_descendant_tokens
 -- List a token's valid descendants.
 -- The recursion passes through revoked tokens, because their children may still be valid.
 WITH RECURSIVE
 made AS MATERIALIZED (
-    SELECT {columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL
+    SELECT {token_columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL
     UNION ALL
-    SELECT {columns}, parent_id FROM webhook_tenant_tokens WHERE parent_id IS NOT NULL
+    SELECT {token_columns}, parent_id FROM webhook_tenant_tokens WHERE parent_id IS NOT NULL
 ),
 children AS (
     SELECT * FROM made WHERE parent_id = %(id)s
     UNION
     SELECT m.* FROM made m JOIN children c ON m.parent_id = c.id
 )
-SELECT {columns} FROM children WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now())
+SELECT {token_columns} FROM children WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now())
  ORDER BY id
 
 -- name: authenticate_token
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
-    SELECT {columns}
+    SELECT {token_columns}
       FROM {tokens} k CROSS JOIN t
      WHERE k.secret_hash IN (%(secret_hash)s, %(customer_hash)s)
        AND (%(id)s::uuid IS NULL OR k.id = %(id)s)   -- the text of a given token has no id
@@ -103,12 +103,13 @@ used AS (
 SELECT * FROM found
 
 -- name: list_tokens
-SELECT {columns} FROM {tokens} WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s ORDER BY id DESC LIMIT %(maximum)s
+SELECT {token_columns} FROM {tokens}
+ WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s ORDER BY id DESC LIMIT %(maximum)s
 
 -- name: revoke_token
 UPDATE {tokens} SET revoked_at = fencepost_now()
  WHERE id = %(id)s AND revoked_at IS NULL
-RETURNING {columns}
+RETURNING {token_columns}
 
 -- name: make_portal_link
 WITH expired AS (

@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import Any, Final, Literal, cast
 from uuid import UUID
 
-from psycopg import Connection, sql
+from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.access.accounts import SESSION_LIFETIME_SECONDS, normalize_user_name
@@ -30,12 +30,9 @@ from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
 
-_SQL = load_named_statements("access/logins.sql")
-_USER_COLUMNS = sql.SQL(load_named_statements("access/accounts.sql").user_columns)
-_SESSION_SQL_FRAGMENTS: Final = {
-    "columns": _USER_COLUMNS,
-    "is_session_valid": sql.SQL(_SQL.is_session_valid),
-}
+_SQL = load_named_statements(
+    "access/logins.sql", user_columns=load_named_statements("access/accounts.sql").user_columns
+)
 
 SESSION_IDLE_TIMEOUT: Final = timedelta(minutes=30)
 MAX_SESSION_LIFETIME: Final = timedelta(seconds=SESSION_LIFETIME_SECONDS)
@@ -115,9 +112,8 @@ def read_session(conn: Connection[Any], token: str) -> User | None:
     It ends after ``SESSION_IDLE_TIMEOUT`` without use, after ``MAX_SESSION_LIFETIME`` in total, and
     when the user is disabled or their role or password changes.
     """
-    query = sql.SQL(_SQL.read_session).format(**_SESSION_SQL_FRAGMENTS)
     params = {"token_hash": hash_session_token(token), **_SESSION_TIMEOUT_PARAMS}
-    return fetch_one(conn, User, query, params)
+    return fetch_one(conn, User, _SQL.read_session, params)
 
 
 def read_guest_session(conn: Connection[Any], token: str) -> PortalGuest | None:
@@ -125,7 +121,7 @@ def read_guest_session(conn: Connection[Any], token: str) -> PortalGuest | None:
     return fetch_one(
         conn,
         PortalGuest,
-        _compose_guest_query(_SQL.read_guest_session),
+        _SQL.read_guest_session,
         {"token_hash": hash_session_token(token)},
     )
 
@@ -139,18 +135,16 @@ def filter_valid_token_hashes(
     conn: Connection[Any], token_hashes: Collection[bytes]
 ) -> frozenset[bytes]:
     """Return the hashes whose session or bound token is still valid. No session is extended."""
-    query = sql.SQL(_SQL.filter_valid_token_hashes).format(**_SESSION_SQL_FRAGMENTS)
     params = {"token_hashes": list(token_hashes), **_SESSION_TIMEOUT_PARAMS}
-    return frozenset(map(bytes, fetch_column(conn, query, params)))
+    return frozenset(map(bytes, fetch_column(conn, _SQL.filter_valid_token_hashes, params)))
 
 
 def list_sessions(
     conn: Connection[Any], user_id: UUID, *, current: bytes | None = None
 ) -> list[Session]:
     """List a user's open sessions, last used first. ``current`` is the caller's token hash."""
-    query = sql.SQL(_SQL.list_sessions).format(**_SESSION_SQL_FRAGMENTS)
     params = {"user_id": user_id, "current": current, **_SESSION_TIMEOUT_PARAMS}
-    return fetch_all(conn, Session, query, params)
+    return fetch_all(conn, Session, _SQL.list_sessions, params)
 
 
 def log_out(conn: Connection[Any], token: str) -> None:
@@ -160,9 +154,7 @@ def log_out(conn: Connection[Any], token: str) -> None:
     row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
         write_audit_entry(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
-    elif guest := fetch_one(
-        conn, PortalGuest, _compose_guest_query(_SQL.end_guest_session), params
-    ):
+    elif guest := fetch_one(conn, PortalGuest, _SQL.end_guest_session, params):
         _log_portal_guest_action(conn, guest, "guest.logout")
 
 
@@ -252,9 +244,8 @@ def log_in(
     if result.user is None:
         return LoginResult(wait_seconds=result.wait_seconds)
     with transactions() as conn:
-        query = sql.SQL(_SQL.lock_user_if_password_unchanged).format(columns=_USER_COLUMNS)
         params = {"id": result.user.id, "password_hash": result.password_hash}
-        user = fetch_one(conn, User, query, params)
+        user = fetch_one(conn, User, _SQL.lock_user_if_password_unchanged, params)
         if user is None:
             return LoginResult()
         return open_audited_session(conn, user, client, by="password")
@@ -325,8 +316,7 @@ def redeem_login_link(
 ) -> LoginResult:
     """Redeem a link and open a session. An unknown, used or expired link yields no session."""
     require_transaction(conn)
-    query = sql.SQL(_SQL.redeem_login_link).format(columns=_USER_COLUMNS)
-    user = fetch_one(conn, User, query, {"token_hash": hash_session_token(token)})
+    user = fetch_one(conn, User, _SQL.redeem_login_link, {"token_hash": hash_session_token(token)})
     return LoginResult() if user is None else open_audited_session(conn, user, client, by="link")
 
 
@@ -342,17 +332,13 @@ def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
     require_transaction(conn)
     session = secrets.token_urlsafe(32)
     params = {"link_hash": hash_session_token(token), "token_hash": hash_session_token(session)}
-    guest = fetch_one(conn, PortalGuest, _compose_guest_query(_SQL.redeem_portal_link), params)
+    guest = fetch_one(conn, PortalGuest, _SQL.redeem_portal_link, params)
     if guest is None:
         return LoginResult()
     _log_portal_guest_action(conn, guest, "guest.login")
     return LoginResult(
         session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url
     )
-
-
-def _compose_guest_query(query: str) -> sql.Composed:
-    return sql.SQL(query).format(guest_columns=sql.SQL(_SQL.guest_columns))
 
 
 def _log_portal_guest_action(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
@@ -378,9 +364,10 @@ def open_audited_session(
 def _find_user_and_password_hash(
     conn: Connection[Any], name: str
 ) -> tuple[User | None, str | None]:
-    query = sql.SQL(_SQL.find_user_and_password_hash).format(columns=_USER_COLUMNS)
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(query, {"name_key": normalize_user_name(name)}).fetchone()
+        row = cur.execute(
+            _SQL.find_user_and_password_hash, {"name_key": normalize_user_name(name)}
+        ).fetchone()
     if row is None:
         return None, None
     password_hash = row.pop("password_hash")

@@ -1,13 +1,13 @@
 -- Login throttling, login links and sessions. Secrets are stored only as hashes.
 
 -- name: find_user_and_password_hash
-SELECT {columns}, u.password_hash FROM webhook_users u
+SELECT {user_columns}, u.password_hash FROM webhook_users u
  WHERE u.name_key = %(name_key)s AND u.disabled_at IS NULL AND u.issuer IS NULL
 
 -- name: lock_user_if_password_unchanged
 -- Confirm that the password is unchanged and the user is still enabled,
 -- and lock the row so that this holds until commit.
-SELECT {columns} FROM webhook_users u
+SELECT {user_columns} FROM webhook_users u
  WHERE u.id = %(id)s AND u.password_hash = %(password_hash)s AND u.disabled_at IS NULL
    FOR SHARE
 
@@ -24,7 +24,7 @@ WITH used AS (
      WHERE l.token_hash = %(token_hash)s
     RETURNING l.user_id, l.expires_at
 )
-SELECT {columns}
+SELECT {user_columns}
   FROM used l JOIN webhook_users u ON u.id = l.user_id
  WHERE l.expires_at > fencepost_now() AND u.disabled_at IS NULL AND u.issuer IS NULL
    FOR SHARE OF u
@@ -73,7 +73,7 @@ VALUES (%(token_hash)s, %(user_id)s, %(address)s, %(agent)s, %(by_link)s)
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
-    SELECT s.token_hash, s.last_seen_at, {columns}
+    SELECT s.token_hash, s.last_seen_at, {user_columns}
       FROM webhook_sessions s
      CROSS JOIN t
       JOIN webhook_users u ON u.id = s.user_id

@@ -62,12 +62,11 @@ from fencepost.subscriptions.states import (
 )
 from fencepost.text import MAX_AUDIT_REASON_LENGTH, check_single_line_text, format_timestamp
 
-_SQL = load_named_statements("configuration/subscriptions.sql")
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
-_OPTION_COLUMNS_SQL = sql.SQL(", ").join(map(sql.Identifier, _OPTION_FIELD_NAMES))
-_OPTION_PLACEHOLDERS_SQL = sql.SQL(", ").join(map(sql.Placeholder, _OPTION_FIELD_NAMES))
-_SUBSCRIPTION_COLUMNS = sql.SQL(_SQL.subscription_columns).format(
-    option_columns=_OPTION_COLUMNS_SQL
+_SQL = load_named_statements(
+    "configuration/subscriptions.sql",
+    option_columns=", ".join(f'"{name}"' for name in _OPTION_FIELD_NAMES),
+    option_placeholders=", ".join(f"%({name})s" for name in _OPTION_FIELD_NAMES),
 )
 _MAX_NAME_MATCHES_SHOWN = 5
 _CONSTRAINTS_RAISED_AS_CONFLICT = frozenset(
@@ -116,9 +115,7 @@ def find_duplicate_subscription(
     params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
     conn.execute(_SQL.lock_subscription_name, params)
     tenant_condition = _SQL.has_no_tenant if tenant is None else _SQL.tenant_condition
-    query = sql.SQL(_SQL.list_possible_duplicates).format(
-        tenant_condition=sql.SQL(tenant_condition)
-    )
+    query = sql.SQL(_SQL.list_possible_duplicates).format(of_tenant=sql.SQL(tenant_condition))
     ids = [id_ for (id_,) in conn.execute(query, params)]
     urls = secrets.unseal_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
@@ -203,14 +200,13 @@ def get_subscription_by_id_or_name(
         )
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
-    query = sql.SQL(_SQL.find_by_name).format(columns=_SUBSCRIPTION_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         params = {
             "name": name,
             "tenants": tenant_ids or None,
             "maximum": _MAX_NAME_MATCHES_SHOWN + 1,
         }
-        matches = cur.execute(query, params).fetchall()
+        matches = cur.execute(_SQL.find_by_name, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
     # Prefer the operator's own subscriptions, so that a customer cannot make a name ambiguous.
@@ -253,7 +249,7 @@ def list_subscriptions(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _SUBSCRIPTION_COLUMNS, "tenant_condition": sql.SQL(tenant_condition)},
+        parts={"of_tenant": sql.SQL(tenant_condition)},
     )
 
 
@@ -444,10 +440,8 @@ def _change_state(
 def with_automatic_stop(statement: LiteralString, cause: ChangeCause) -> LiteralString:
     """Put the CTEs with which a worker stops subscriptions into one of its statements."""
     sources = list(map(str, find_change(SubscriptionState.PAUSED, cause).sources))
-    stop = sql.SQL(_SQL.automatic_stop_ctes).format(
-        state=sql.SQL(_SQL.state_expression), sources=sources, cause=str(cause)
-    )
-    composed = sql.SQL(statement).format(automatic_stop_ctes=stop, gone_reason=GONE_REASON)
+    stop = sql.SQL(_SQL.automatic_stop_ctes).format(sources=sources, cause=str(cause))
+    composed = sql.SQL(statement).format(stop_ctes=stop, gone_reason=GONE_REASON)
     return composed.as_string()
 
 
@@ -466,15 +460,9 @@ def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a 
 def _fetch_subscription(
     conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> Subscription | None:
-    composed = sql.SQL(query).format(
-        columns=_SUBSCRIPTION_COLUMNS,
-        option_columns=_OPTION_COLUMNS_SQL,
-        option_placeholders=_OPTION_PLACEHOLDERS_SQL,
-        state=sql.SQL(_SQL.state_expression),
-    )
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         try:
-            return cur.execute(composed, params).fetchone()
+            return cur.execute(query, params).fetchone()
         except CheckViolation as error:
             if error.diag.constraint_name in _CONSTRAINTS_RAISED_AS_CONFLICT:
                 raise ConflictError(error.diag.message_primary) from None

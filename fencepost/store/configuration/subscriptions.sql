@@ -26,19 +26,19 @@ added AS (
            %(headers_sealed)s, %(header_names)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
            %(certificate_expires_at)s, %(certificate_sealed)s, %(needs_revision)s, t.now, t.now
       FROM t
-    RETURNING {columns}
+    RETURNING {subscription_columns}
 ),
 secret AS (
     INSERT INTO webhook_signing_secrets (id, subscription_id, sealed, public_key, created_at)
     SELECT %(secret_id)s, a.id, %(secret_sealed)s, %(public_key)s, t.now FROM added a CROSS JOIN t
 )
-SELECT {columns} FROM added
+SELECT {subscription_columns} FROM added
 
 -- name: get_subscription
-SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s
+SELECT {subscription_columns} FROM webhook_subscriptions WHERE id = %(id)s
 
 -- name: find_by_name
-SELECT {columns} FROM webhook_subscriptions
+SELECT {subscription_columns} FROM webhook_subscriptions
  WHERE name = %(name)s AND removed_at IS NULL AND (%(tenants)s::text[] IS NULL OR tenant = ANY (%(tenants)s))
  ORDER BY coalesce(tenant, '*') <> '*', id LIMIT %(maximum)s
 
@@ -76,18 +76,18 @@ SELECT count(*)
 -- Returns no row if the subscription always had its tenant.
 SELECT EXISTS (SELECT FROM webhook_deliveries d
                 WHERE d.subscription_id = s.id AND d.tenant IS NULL
-                  AND (d.worker_id IS NOT NULL OR (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL)))
+                  AND (d.worker_id IS NOT NULL OR ({is_waiting})))
   FROM webhook_subscriptions s WHERE s.id = %(id)s AND s.tenant_since IS NOT NULL
 
 -- name: list_possible_duplicates
 SELECT id FROM webhook_subscriptions
- WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL AND {tenant_condition}
+ WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL AND {of_tenant}
  ORDER BY id
 
 -- name: list_subscriptions
-SELECT {columns}
+SELECT {subscription_columns}
   FROM webhook_subscriptions
- WHERE (removed_at IS NULL OR %(with_removed)s) AND {tenant_condition} AND {keyset}
+ WHERE (removed_at IS NULL OR %(with_removed)s) AND {of_tenant} AND {keyset}
  ORDER BY {order}
  LIMIT %(limit)s
 
@@ -97,11 +97,8 @@ tenant = %(tenant)s
 -- name: has_no_tenant
 tenant IS NULL
 
--- name: no_condition
-true
-
 -- name: lock_subscription
-SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS NULL FOR NO KEY UPDATE
+SELECT {subscription_columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS NULL FOR NO KEY UPDATE
 
 -- name: update_subscription
 -- A NULL parameter for the URL or the header names leaves the sealed URL or headers unchanged.
@@ -125,11 +122,7 @@ UPDATE webhook_subscriptions
        config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND removed_at IS NULL                              -- guard: not removed
-RETURNING {columns}
-
--- name: state_expression
--- The SubscriptionState of subscription s. Off is stored as a pause with off_at.
-CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END
+RETURNING {subscription_columns}
 
 -- name: stop_subscription
 -- Pause a subscription, or turn it off.
@@ -139,8 +132,8 @@ UPDATE webhook_subscriptions s
        off_at = CASE WHEN %(target)s = 'off' THEN fencepost_now() END,
        paused_at = fencepost_now(), updated_at = fencepost_now()
  WHERE id = %(id)s
-   AND {state} = ANY (%(sources)s)                     -- guard: stopped once; the first reason stays
-RETURNING {columns}
+   AND {subscription_state} = ANY (%(sources)s)                     -- guard: stopped once; the first reason stays
+RETURNING {subscription_columns}
 
 -- name: automatic_stop_ctes
 -- CTEs that stop the subscriptions in the caller's CTE "to_stop".
@@ -150,7 +143,7 @@ stoppable AS MATERIALIZED (
     SELECT s.id, w.reason
       FROM to_stop w, webhook_subscriptions s
      WHERE s.id = w.id
-       AND {state} = ANY ({sources})                   -- guard: paused once
+       AND {subscription_state} = ANY ({sources})                   -- guard: paused once
        AND (s.resumed_at > w.judged_resumed_at) IS NOT TRUE   -- guard: not resumed meanwhile
        FOR NO KEY UPDATE OF s SKIP LOCKED
 ),
@@ -172,16 +165,16 @@ noted AS (
 UPDATE webhook_subscriptions s
    SET state = 'active', paused_reason = NULL, resumed_at = fencepost_now(), updated_at = fencepost_now()
  WHERE id = %(id)s
-   AND {state} = ANY (%(sources)s)                     -- guard: resumed once
-RETURNING {columns}
+   AND {subscription_state} = ANY (%(sources)s)                     -- guard: resumed once
+RETURNING {subscription_columns}
 
 -- name: remove_subscription
 UPDATE webhook_subscriptions s
    SET removed_at = fencepost_now(), stop_cause = %(cause)s, config_version = config_version + 1,
        updated_at = fencepost_now()
  WHERE id = %(id)s
-   AND {state} = ANY (%(sources)s)                     -- guard: removed once
-RETURNING {columns}
+   AND {subscription_state} = ANY (%(sources)s)                     -- guard: removed once
+RETURNING {subscription_columns}
 
 -- name: rotate_signing_secret
 -- Add a signing secret.

@@ -41,7 +41,6 @@ from fencepost.subscriptions.spec import parse_tenant_limits
 from fencepost.text import check_email_address
 
 _SQL = load_named_statements("configuration/tenants.sql")
-_TENANT_COLUMNS_SQL = sql.SQL(_SQL.tenant_columns)
 
 ERASE_BATCH_SIZE: Final = 500
 
@@ -66,8 +65,7 @@ def validate_tenant_settings(settings: Mapping[str, object]) -> dict[str, Any]:
 
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     """Return a tenant, even if it was removed."""
-    query = sql.SQL(_SQL.get_tenant).format(columns=_TENANT_COLUMNS_SQL)
-    record = fetch_one(conn, Tenant, query, {"id": check_tenant_id(tenant)})
+    record = fetch_one(conn, Tenant, _SQL.get_tenant, {"id": check_tenant_id(tenant)})
     if record is None:
         raise NotFoundError(f"There is no tenant {tenant!r}.")
     return record
@@ -93,11 +91,7 @@ def list_tenants(
         after=after,
         before=before,
         is_oldest_first=True,
-        parts={
-            "columns": _TENANT_COLUMNS_SQL,
-            "nearest": sql.SQL(nearest),
-            "beyond": sql.SQL(beyond),
-        },
+        parts={"nearest": sql.SQL(nearest), "beyond": sql.SQL(beyond)},
     )
 
 
@@ -105,9 +99,11 @@ def search_tenants_by_id(
     conn: Connection[Any], id_substring: str, *, first: Sequence[str] = (), limit: int
 ) -> Sequence[Tenant]:
     """Return the tenants that match ``id_substring``: those in ``first``, then the rest by id."""
-    query = sql.SQL(_SQL.search_tenants_by_id).format(columns=_TENANT_COLUMNS_SQL)
     return fetch_all(
-        conn, Tenant, query, {"part": id_substring, "first": list(first), "limit": limit}
+        conn,
+        Tenant,
+        _SQL.search_tenants_by_id,
+        {"part": id_substring, "first": list(first), "limit": limit},
     )
 
 
@@ -193,7 +189,7 @@ def update_tenant(
 
 def is_tenant_paused(conn: Connection[Any], id_: str | None) -> bool:
     """Return whether a subscription's tenant is paused. It may have none, or ``*``."""
-    return bool(fetch_value(conn, _SQL.is_tenant_paused, {"id": id_}))
+    return bool(fetch_value(conn, _SQL.read_is_tenant_paused, {"id": id_}))
 
 
 def pause_tenant(

@@ -6,7 +6,7 @@ coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node,
 coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features
 
 -- name: get_tenant
-SELECT {columns}
+SELECT {tenant_columns}
   FROM (SELECT %(id)s::text AS id) i
   LEFT JOIN webhook_tenants t USING (id)
  WHERE t.id IS NOT NULL OR i.id = (SELECT min(e.tenant) FROM webhook_events e WHERE e.tenant >= i.id)
@@ -25,7 +25,7 @@ walk(place) AS (
       FROM walk w
      WHERE w.place IS NOT NULL
 )
-SELECT {columns}
+SELECT {tenant_columns}
   FROM (SELECT w.place AS id FROM walk w
          WHERE w.place IS NOT NULL
            AND (%(with_removed)s OR (SELECT t.removed_at FROM webhook_tenants t WHERE t.id = w.place) IS NULL)
@@ -35,7 +35,7 @@ SELECT {columns}
 
 -- name: search_tenants_by_id
 -- Search only the tenants that have a row. A tenant that only has events can be found by its full id, with get_tenant.
-SELECT {columns}
+SELECT {tenant_columns}
   FROM webhook_tenants t
  WHERE t.removed_at IS NULL AND strpos(lower(t.id), lower(%(part)s)) > 0
  ORDER BY array_position(%(first)s::text[], t.id::text COLLATE "C"), t.id
@@ -93,8 +93,8 @@ SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
 -- name: is_tenant_removed
 SELECT removed_at IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
 
--- name: is_tenant_paused
-SELECT paused_reason IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
+-- name: read_is_tenant_paused
+SELECT {is_tenant_paused} FROM webhook_tenants n WHERE id = %(id)s
 
 -- name: is_erasure_scan_running
 SELECT last_id IS NOT NULL FROM webhook_removals WHERE tenant = %(id)s

@@ -195,7 +195,7 @@ SELECT what FROM (VALUES
         EXISTS (SELECT FROM webhook_deliveries d JOIN webhook_subscriptions s ON s.id = d.subscription_id
                  WHERE d.next_attempt_at IS NOT NULL AND s.removed_at IS NULL)),
        ('dead letters that are not discarded', EXISTS (SELECT FROM webhook_deliveries d
-                                                        WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL)),
+                                                        WHERE {is_undiscarded_dead_letter})),
        ('payloads of removed tenants to erase', EXISTS (SELECT FROM webhook_erasures)
                                                 OR EXISTS (SELECT FROM webhook_removals WHERE last_id IS NOT NULL))
        ) AS unfinished(what, has_rows)

@@ -48,11 +48,6 @@ from fencepost.store.statistics import rollups
 from fencepost.text import quote_for_shell
 
 _SQL: Final = load_named_statements("fleet/moves.sql")
-_LIST_PENDING_DELIVERIES_SQL: Final = _SQL.list_pending_deliveries.format(
-    is_waiting_tenant_delivery=load_named_statements(
-        "sending/leases.sql"
-    ).is_waiting_tenant_delivery
-)
 
 CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=3)
 """The timeout for a move's waits while the tenant cannot publish."""
@@ -436,7 +431,7 @@ class SingleTenantMove:
         with _move_step_transaction(self._mover.owner_connection) as owner:
             owner.execute(_SQL.set_tenant_home_node, self.params)
         yield MovePhase.BACKLOG
-        yield from self._move_events(_LIST_PENDING_DELIVERIES_SQL, MovePhase.BACKLOG)
+        yield from self._move_events(_SQL.list_pending_deliveries, MovePhase.BACKLOG)
         self._apply_edits_made_during_move()
         self._target_connection.execute(_SQL.start_sending, self.params)
         yield MovePhase.HISTORY
@@ -548,11 +543,8 @@ class SingleTenantMove:
                 self._source_connection, _SQL.read_subscription_arrival_times, self.params
             )
         }
-        parts = {"arrival_times_table": sql.SQL(_SQL.arrival_times_table)}
         for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
-            if fetch_value(
-                target, sql.SQL(_SQL.are_subscriptions_replicated).format(**parts), arrivals
-            ):
+            if fetch_value(target, _SQL.are_subscriptions_replicated, arrivals):
                 break
             if is_timed_out:
                 raise _replication_lag_error(self.target)
@@ -560,7 +552,7 @@ class SingleTenantMove:
         holds.exchange_holds(self._source_connection, target)
         unsent.copy_finished_rules(self._source_connection, target)
         target.execute(
-            sql.SQL(_SQL.align_subscription_arrival_times).format(**parts),
+            _SQL.align_subscription_arrival_times,
             arrivals | {"grace": CONFIG_EDIT_GRACE_PERIOD},
         )
         self._delete_tenant_rows(target, _HEALTH_TABLE_MOVE_RULES)

@@ -335,7 +335,7 @@ SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_expire_trail', 0))
 UPDATE webhook_deliveries d SET is_ordered = true
   FROM webhook_subscriptions s
  WHERE s.tenant IN (%(tenant)s, '*') AND s.ordered
-   AND d.subscription_id = s.id AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND NOT d.is_ordered
+   AND d.subscription_id = s.id AND {is_waiting} AND NOT d.is_ordered
 
 -- name: restart_erasure_if_removed
 -- If the tenant was removed during the move, restart the scan for its events to erase.

@@ -2,8 +2,8 @@
 
 -- name: read_status
 SELECT (SELECT version_num FROM fencepost_schema_version) AS revision,
-       (SELECT count(*) FROM webhook_workers
-         WHERE state <> 'stopped' AND beat_at > fencepost_now() - %(silence)s) AS workers,
+       (SELECT count(*) FROM webhook_workers w
+         WHERE {is_worker_alive}) AS workers,
        (SELECT count(*) FROM webhook_residents r JOIN webhook_tenants t ON t.id = r.tenant
          WHERE r.state IN ('here', 'leaving') AND t.removed_at IS NULL) AS tenants,
        (SELECT greatest(0, extract(epoch FROM fencepost_now() - n.marked_at))::float8

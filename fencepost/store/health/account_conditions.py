@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from typing import Final
 from uuid import UUID
 
@@ -14,10 +14,9 @@ from fencepost.deliveries.places import IncidentSpan, Place
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
-_IS_DEFERRED: Final = load_named_statements("sending/deferrals.sql").is_deferred
 
-IS_ON_HOLD_SQL: Final = _SQL.is_on_hold
-"""The condition that a hold keeps delivery ``d`` from being sent."""
+HAS_PASSED_BY: Final = sql.SQL(_SQL.has_passed_by)
+"""The condition that event ``e`` passed by the subscription in the parameter ``passed_by``."""
 LACKING: Final = ("is_queued", "is_leased", "is_dead_letter")
 """The fragments that together select the deliveries that an endpoint lacks."""
 HISTORY: Final = ("has_arrived_late", "has_arrived_by_replay", "was_discarded_in_incident")
@@ -32,60 +31,18 @@ _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     Place.DISCARDED: ("was_discarded_in_incident",),
     Place.ERASED: ("is_queued", "is_dead_letter", "was_discarded_in_incident"),
 }
-_FRAGMENTS_IN_ORDER_OF_USE: Final = (
-    "trouble_ended_at", "history_ended_at", "was_delayed", "is_paused", "is_awaited_by_incident",
-    "delivery_place", *LACKING, *HISTORY, "includes_missing_deliveries", "has_missing_deliveries",
-)  # fmt: skip
-
-
-def passed_by_fragments(
-    patterns_then: str = "fencepost_patterns(p.event_types)",
-) -> Mapping[str, sql.SQL]:
-    """Return the fragments about an event ``e`` that may have passed a subscription by.
-
-    Their count, their list and the backfill that fetches them all use these.
-    """
-    column = _SQL.subscription_column.format
-    texts = {
-        "tenant": column("tenant"),
-        "tenant_since": column("tenant_since"),
-        "matched_patterns_while_off": _SQL.matches_type_patterns.format(patterns=patterns_then),
-        "matches_type_patterns": _SQL.matches_type_patterns.format(
-            patterns=f"fencepost_patterns({column('event_types')})"
-        ),
-    }
-    for name in (
-        "off_periods_join",
-        "was_meant_for_subscription",
-        "is_type_private",
-        "can_be_sent_now",
-        "has_no_delivery",
-        "has_passed_by",
-    ):
-        texts[name] = getattr(_SQL, name).format(**texts)
-    return {name: sql.SQL(text) for name, text in texts.items()}
-
-
-HAS_PASSED_BY: Final = passed_by_fragments()["has_passed_by"]
-"""The condition that event ``e`` passed by the subscription in the parameter ``passed_by``."""
 
 
 @cache
-def fragments(sub: str, *, has_span: bool = False) -> Mapping[str, sql.SQL]:
-    """Return the fragments by name. ``sub`` is the SQL for the subscription's id.
+def fragment(name: str, sub: str, *, has_span: bool = False) -> sql.SQL:
+    """Return a fragment for one subscription. ``sub`` is the SQL for its id.
 
-    Those about an incident take ``incident_params``. Without its span they read its row.
+    One about an incident takes ``incident_params``. Without its span it reads the incident's row.
     """
-    incident = {name: _incident_column(name, has_span=has_span) for name in IncidentSpan._fields}
-    reach_of_u = _SQL.trouble_ended_at.format(
-        i={name: f"u.{name}" for name in IncidentSpan._fields}
-    )
-    texts: dict[str, str] = {"is_deferred": _IS_DEFERRED, "is_on_hold": IS_ON_HOLD_SQL}
-    for name in _FRAGMENTS_IN_ORDER_OF_USE:
-        texts[name] = getattr(_SQL, name).format(
-            sub=sub, i=incident, trouble_of_u_ended_at=reach_of_u, **texts
-        )
-    return {name: sql.SQL(text) for name, text in texts.items()}
+    columns = IncidentSpan._fields
+    incident = {each: _incident_column(each, has_span=has_span) for each in columns}
+    end_of_u = _SQL.trouble_ended_at.format(i={each: f"u.{each}" for each in columns})
+    return sql.SQL(getattr(_SQL, name).format(sub=sub, i=incident, trouble_of_u_ended_at=end_of_u))
 
 
 def _incident_column(name: str, *, has_span: bool) -> str:
@@ -109,15 +66,17 @@ def parts_of_incident(settled_at: datetime | None, removed_at: datetime | None) 
 
 @cache
 def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
-    """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and ``{delivery_place}``."""
-    named = fragments("o.id", has_span=True)
+    """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and their ``{place}``."""
+    named = partial(fragment, sub="o.id", has_span=True)
     rows = [
         sql.SQL(_SQL.deliveries_to_count_subquery).format(
-            condition=named[part], is_history=part in HISTORY
+            condition=named(part), is_history=part in HISTORY
         )
         for part in parts
     ]
-    return sql.SQL(template).format(**named, rows=sql.SQL(" UNION ALL ").join(rows))
+    return sql.SQL(template).format(
+        place=named("delivery_place"), rows=sql.SQL(" UNION ALL ").join(rows)
+    )
 
 
 def list_condition(
@@ -137,17 +96,17 @@ def list_condition(
     sub_sql = "%(f_sub)s" if sub else "d.subscription_id"
     if incident:
         sub_sql = _incident_column("subscription_id", has_span=has_span)
-    named = fragments(sub_sql, has_span=has_span)
+    named = partial(fragment, sub=sub_sql, has_span=has_span)
     is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(
-        named["delivery_place"], place
+        named("delivery_place"), place
     )
     parts = _PARTS_BY_PLACE[place]
     if not incident and not set(parts) <= set(LACKING):
         return is_in_place
     conditions = [
-        sql.SQL("{} AND {}").format(named[part], named["includes_missing_deliveries"])
+        sql.SQL("{} AND {}").format(named(part), named("includes_missing_deliveries"))
         if incident and part in LACKING
-        else named[part]
+        else named(part)
         for part in parts
     ]
     if len(parts) > 1 and (incident or sub) and not is_indexed:

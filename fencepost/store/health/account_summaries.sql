@@ -9,14 +9,14 @@ SELECT o.id, c.missing, c.erased, c.is_cut,
        SELECT count(*) FILTER (WHERE d.place <> 'erased') AS missing,
               count(*) FILTER (WHERE d.place = 'erased') AS erased,
               count(*) = %(maximum)s AS is_cut
-         FROM (SELECT {delivery_place} AS place FROM ({rows}) d LIMIT %(maximum)s) d) c
+         FROM (SELECT {place} AS place FROM ({rows}) d LIMIT %(maximum)s) d) c
 
 -- name: read_tallies
 SELECT d.place, d.event_type, coalesce(webhook_error(d.last_error, d.last_status), '') AS error,
        coalesce(d.last_status, 0) AS status, count(*) AS number
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
-       SELECT {delivery_place} AS place, d.event_type, d.last_error, d.last_status FROM ({rows}) d OFFSET 0) d
+       SELECT {place} AS place, d.event_type, d.last_error, d.last_status FROM ({rows}) d OFFSET 0) d
  WHERE d.place IS NOT NULL
  GROUP BY d.place, d.event_type, d.last_error, d.last_status
  ORDER BY number DESC, d.place, d.event_type, error, status

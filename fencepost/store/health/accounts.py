@@ -22,12 +22,7 @@ from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
-_COUNT_PASSED_BY: Final = sql.SQL(_SQL.count_events_passed_by_while_off).format(
-    **conditions.passed_by_fragments()
-)
-_READ_DISCARDS: Final = sql.SQL(_SQL.read_discards).format(
-    **conditions.fragments("%(sub)s", has_span=True)
-)
+_READ_DISCARDS: Final = conditions.fragment("read_discards", "%(sub)s", has_span=True)
 _EVENTS_PASSED_PER_LOOKUP: Final = 5
 _OUTBOX_ROWS_READ: Final = 1_000
 T = TypeVar("T")
@@ -90,7 +85,7 @@ def read_off_periods(
     params |= {"tenant": tenants[0], "reach": maximum and maximum * _EVENTS_PASSED_PER_LOOKUP}
     with conn.cursor(row_factory=class_row(OffPeriod)) as cur:
         # Do not prepare the statement: the right index depends on the tenant.
-        return tuple(cur.execute(_COUNT_PASSED_BY, params, prepare=False))
+        return tuple(cur.execute(_SQL.count_events_passed_by_while_off, params, prepare=False))
 
 
 def may_more_have_passed_by(conn: Connection[Any], sub: UUID) -> bool:
@@ -208,9 +203,7 @@ def _read_parts(
         )
         rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=events), params)
     if erased := [period for period in periods if period.erased]:
-        events = sql.SQL(_SQL.erased_passed_by_events_subquery).format(
-            has_passed_by=conditions.HAS_PASSED_BY
-        )
+        events = sql.SQL(_SQL.erased_passed_by_events_subquery).format()
         params = {"passed_by": sub, "since": erased[0].since}
         rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=events), params)
     return replace(account, off_periods=periods, given_up=tuple(GivenUp(*row) for row in rows))

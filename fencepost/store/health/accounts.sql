@@ -21,14 +21,9 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN {is_awaited_by_incident} OR d.last_error IS NOT NULL
           OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
 
--- name: is_on_hold
--- Also true before a worker has deferred the delivery, such as a retry that is not due yet.
-d.worker_id IS NULL AND fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
-
 -- name: is_paused
 -- A tenant's pause also holds the deliveries of its removed subscriptions.
-(SELECT (s.state = 'paused' AND s.removed_at IS NULL)
-        OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant AND n.removed_at IS NULL) IS NOT NULL
+(SELECT (s.state = 'paused' AND s.removed_at IS NULL) OR {has_paused_tenant}
    FROM webhook_subscriptions s WHERE s.id = {sub})
 
 -- name: is_awaited_by_incident
@@ -50,7 +45,7 @@ CASE WHEN {i[settled_at]} IS NULL OR {i[closed_at]} IS NULL THEN '9999-01-01'
 
 -- name: is_queued
 -- This and the next five fragments select disjoint sets of deliveries, each by one index.
-d.subscription_id = {sub} AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+d.subscription_id = {sub} AND {is_waiting}
 
 -- name: is_leased
 d.subscription_id = {sub} AND d.worker_id IS NOT NULL
@@ -133,7 +128,7 @@ SELECT o.id, c.*
                                  AND d.place IN ('waiting', 'held', 'dead')) AS staying,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
               min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_held_at
-         FROM (SELECT {delivery_place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
+         FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
                       {is_on_hold} AS is_on_hold,
                       d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe
                  FROM ({rows}) d OFFSET 0) d) c
@@ -153,29 +148,38 @@ CROSS JOIN jsonb_to_recordset(s.off_periods)
         AS p(since timestamptz, until timestamptz, event_types text[],
              given_up_at timestamptz, given_up integer, is_by_customer boolean)
 
--- name: matches_type_patterns
+-- name: matches_type_patterns(patterns)
 -- Whether event e matches these event type patterns. An event that is addressed to the subscription needs no pattern.
 CASE WHEN e.only_subscription_id IS NOT NULL
      THEN e.only_subscription_id = %(passed_by)s AND NOT fencepost_is_test(e.event_type)
-     WHEN e.event_type LIKE 'fencepost.%%' THEN fencepost_takes_type((SELECT {patterns}), e.event_type)
+     WHEN {is_own_type(e.event_type)} THEN fencepost_takes_type((SELECT {patterns}), e.event_type)
      ELSE e.event_type LIKE ANY ((SELECT {patterns})::text[]) END
 
--- name: subscription_column
-(SELECT o.{} FROM webhook_subscriptions o WHERE o.id = %(passed_by)s)
+-- name: subscription_column(name)
+(SELECT o.{name} FROM webhook_subscriptions o WHERE o.id = %(passed_by)s)
+
+-- name: its_tenant
+{subscription_column(tenant)}
+
+-- name: patterns_today
+fencepost_patterns({subscription_column(event_types)})
+
+-- name: patterns_while_off
+fencepost_patterns(p.event_types)
 
 -- name: was_meant_for_subscription
 -- Whether the subscription would have got event e, had it been on.
-({tenant} = '*' OR e.tenant IS NOT DISTINCT FROM {tenant})
-AND (e.tenant IS NOT NULL AND e.created_at < {tenant_since}) IS NOT TRUE
-AND {matched_patterns_while_off}
-AND (((SELECT webhook_closed_periods({tenant})) ->> e.event_type)::tstzmultirange @> e.created_at) IS NOT TRUE
+({its_tenant} = '*' OR e.tenant IS NOT DISTINCT FROM {its_tenant})
+AND (e.tenant IS NOT NULL AND e.created_at < {subscription_column(tenant_since)}) IS NOT TRUE
+AND {matches_type_patterns({patterns_while_off})}
+AND (((SELECT webhook_closed_periods({its_tenant})) ->> e.event_type)::tstzmultirange @> e.created_at) IS NOT TRUE
 
 -- name: is_type_private
-e.event_type = ANY ((SELECT webhook_closed_types({tenant}))::text[])
+e.event_type = ANY ((SELECT webhook_closed_types({its_tenant}))::text[])
 
 -- name: can_be_sent_now
 -- Whether event e can be sent to the subscription today.
-e.erased_at IS NULL AND NOT e.is_discarded AND {matches_type_patterns} AND NOT {is_type_private}
+e.erased_at IS NULL AND NOT e.is_discarded AND {matches_type_patterns({patterns_today})} AND NOT {is_type_private}
 
 -- name: has_no_delivery
 (SELECT true FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = %(passed_by)s) IS NULL
@@ -246,7 +250,7 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased,
               count(*) FILTER (WHERE e.is_unsent AND e.is_wanted AND e.is_on_hold) AS on_hold
          FROM (SELECT e.erased_at, e.is_discarded, {has_no_delivery} AS is_unsent, {is_type_private} AS is_closed,
                       {can_be_sent_now} AND (e.stored_at <= p.given_up_at) IS NOT TRUE AS is_wanted,
-                      fencepost_is_held(e.event_type, (SELECT webhook_held_types())) AS is_on_hold
+                      {is_type_on_hold(e.event_type)} AS is_on_hold
                  FROM (SELECT * FROM events e
                         WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
                        UNION ALL
@@ -282,7 +286,7 @@ oldest AS (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORD
 SELECT count(*) = %(maximum)s
        OR bool_or((s.tenant = '*' OR s.tenant IS NOT DISTINCT FROM o.tenant)
                   AND (SELECT coalesce(e.only_subscription_id = s.id, e.event_type LIKE ANY (s.patterns))
-                         FROM webhook_events e WHERE e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'))
+                         FROM webhook_events e WHERE e.id = o.event_id AND NOT {is_own_type(e.event_type)}))
   FROM s JOIN oldest o ON o.created_at < s.until
 
 -- name: give_up_passed_by

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
@@ -28,7 +27,7 @@ from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.health.routes import MIN_CUSTOMERS
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
-from fencepost.store.health.diagnoses import is_head_on_hold_sql, survey_blocked
+from fencepost.store.health.diagnoses import survey_blocked
 from fencepost.store.installation import checks
 from fencepost.store.lists import fetch_value, is_bound_to_tenant, read_database_time
 from fencepost.store.pruning import delete_batch
@@ -38,7 +37,11 @@ from fencepost.store.sending import holds, workers
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
-_SQL = load_named_statements("health/alerts.sql")
+_SQL = load_named_statements(
+    "health/alerts.sql",
+    all_subscriptions_id=sql.quote(ALL_SUBSCRIPTIONS_ID),
+    first_internal_counter=FIRST_INTERNAL_EVENT_COUNTER_ID,
+)
 
 EVALUATION_INTERVAL: Final = timedelta(seconds=20)
 """The time between evaluations of the alert rules, across all workers."""
@@ -70,8 +73,8 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     """Return the measurements that have reached their thresholds, except failing subscriptions."""
     readings = [
         ThresholdBreach(kind, *row)
-        for kind in _RULE_QUERIES
-        for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
+        for kind, query in _RULE_QUERIES.items()
+        for row in conn.execute(query, _rule_query_params(kind)).fetchall()
     ]
     worst = max(checks.list_alive_workers(conn), key=lambda each: each.clock_skew, default=None)
     if worst and worst.clock_skew >= RULE_BY_ALERT_KIND[AlertKind.CLOCK_WRONG].least:
@@ -211,42 +214,11 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
     }
 
 
-@cache
-def _compose_rule_query(kind: AlertKind) -> sql.Composed:
-    locally_failing = sql.SQL(_SQL.subscriptions_with_local_errors)
-    return sql.SQL(_RULE_QUERIES[kind]).format(
-        subscriptions_with_local_errors=locally_failing,
-        is_local_outage=sql.SQL(_SQL.is_local_outage).format(
-            subscriptions_with_local_errors=locally_failing,
-            all_subscriptions_id=ALL_SUBSCRIPTIONS_ID,
-        ),
-        is_head_on_hold=is_head_on_hold_sql("s.id"),
-        first_internal_counter=FIRST_INTERNAL_EVENT_COUNTER_ID,
-        all_subscriptions_id=ALL_SUBSCRIPTIONS_ID,
-        is_tracked_by_this_node=sql.SQL(_SQL.is_tracked_by_this_node),
-        is_waiting_tenant_delivery=sql.SQL(
-            load_named_statements("sending/leases.sql").is_waiting_tenant_delivery
-        ),
-    )
-
-
 def _fetch_alerts_by_query(
     conn: Connection[Any], query: LiteralString, params: dict[str, Any]
 ) -> list[Alert]:
-    all_subscriptions = sql.Literal(ALL_SUBSCRIPTIONS_ID)
-    columns = sql.SQL(_SQL.alert_columns).format(all_subscriptions_id=all_subscriptions)
-    failing = sql.SQL(_SQL.failing_subscriptions_subquery).format(
-        has_lasted_enough_to_report=sql.SQL(_SQL.has_lasted_enough_to_report),
-        is_still_failing=sql.SQL(_SQL.is_still_failing),
-    )
-    composed = sql.SQL(query).format(
-        columns=columns,
-        all_subscriptions_id=all_subscriptions,
-        is_tracked_by_this_node=sql.SQL(_SQL.is_tracked_by_this_node),
-        failing_subscriptions_subquery=failing,
-    )
     with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
-        rows = cur.execute(composed, params, prepare=False).fetchall()
+        rows = cur.execute(query, params, prepare=False).fetchall()
     # Add no node names for a request that is bound to a tenant: tenants must not see them.
     if not rows or is_bound_to_tenant(conn):
         return rows

@@ -14,7 +14,7 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ou
 -- The note is 'or more' if the count reached its limit.
 SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
        CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
-  FROM (SELECT d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%' AS counts
+  FROM (SELECT d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)} AS counts
           FROM webhook_deliveries d
          WHERE d.dead_at >= fencepost_now() - %(death_window)s
          ORDER BY d.dead_at DESC
@@ -62,18 +62,18 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 first AS (
-    (SELECT d.subscription_id, d.lane, d.next_attempt_at AS at, d.event_type LIKE 'fencepost.%%' AS is_ours
+    (SELECT d.subscription_id, d.lane, d.next_attempt_at AS at, {is_own_type(d.event_type)} AS is_ours
        FROM webhook_deliveries d
-      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+      WHERE {is_waiting}
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at
       LIMIT 1)
     UNION ALL
     SELECT following.*
       FROM first f
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.lane, d.next_attempt_at, d.event_type LIKE 'fencepost.%%'
+           SELECT d.subscription_id, d.lane, d.next_attempt_at, {is_own_type(d.event_type)}
              FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+            WHERE {is_waiting}
               AND (d.subscription_id, d.lane) > (f.subscription_id, f.lane)
             ORDER BY d.subscription_id, d.lane, d.next_attempt_at
             LIMIT 1) following
@@ -83,34 +83,26 @@ oldest AS (
            (SELECT min(CASE WHEN NOT f.is_ours THEN f.at
                             ELSE (SELECT d.next_attempt_at
                                     FROM webhook_deliveries d
-                                   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                                   WHERE {is_waiting}
                                      AND d.subscription_id = f.subscription_id AND d.lane = f.lane
-                                     AND d.event_type NOT LIKE 'fencepost.%%'
+                                     AND NOT {is_own_type(d.event_type)}
                                    ORDER BY d.next_attempt_at
                                    LIMIT 1) END)
               FROM first f
               JOIN webhook_subscriptions s ON s.id = f.subscription_id AND s.state = 'active'
              WHERE f.lane = 0 AND f.at < (SELECT now FROM t)
-               AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
-               AND (s.ordered AND ({is_head_on_hold})) IS NOT TRUE
+               AND NOT {has_paused_tenant}
+               AND (s.ordered AND ({is_head_on_hold(s.id)})) IS NOT TRUE
                AND s.id NOT IN ({subscriptions_with_local_errors}) AND NOT ({is_local_outage})),
            (SELECT o.created_at
               FROM webhook_outboxes o
-              JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'
+              JOIN webhook_events e ON e.id = o.event_id AND NOT {is_own_type(e.event_type)}
              ORDER BY o.id
              LIMIT 1)) AS at
 )
 SELECT NULL::uuid AS subscription_id, extract(epoch FROM t.now - o.at)::float8 AS value, NULL AS note
   FROM oldest o CROSS JOIN t
  WHERE t.now - o.at >= %(least)s * interval '1 second'
-
--- name: is_tracked_by_this_node
--- Whether this database raises the alerts of subscription s.
--- In a fleet, only its tenant's node does, or the owner if it has no tenant. During a move no node does.
-coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.tenant),
-         coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant),
-                  (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
-         IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
 -- name: failing_subscriptions_subquery
 -- The subscriptions whose incident has lasted long enough to report.
@@ -131,35 +123,6 @@ SELECT 'subscription.failing', f.subscription_id, f.share, f.note, f.began_at
         UNION ALL
         (SELECT * FROM failing WHERE is_new ORDER BY began_at LIMIT %(max_new)s)) f
 
--- name: is_still_failing
--- After a resume, or the removal of its failing expression, a subscription counts as failing only once it fails again.
--- The same applies if a hold or a local error has prevented attempts since its last failure.
-i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
-AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL
-         WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
-AND (SELECT true FROM webhook_releases r
-      WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
--- A relapse is normally reported immediately.
--- If other endpoints do not respond either, first wait to see whether the outage is on our side.
-AND CASE WHEN i.relapses > 0 AND i.status IS NULL AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')
-         THEN (SELECT max(r.answered_at) FROM webhook_routes r) > i.failing_since
-              OR NOT EXISTS (SELECT FROM webhook_incidents o
-                              WHERE o.closed_at IS NULL AND o.id <> i.id
-                                AND o.status IS NULL AND o.failing_since IS NOT NULL)
-         ELSE true END
-AND (SELECT fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
-            OR (d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until)
-       FROM webhook_deliveries d
-      WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE
-
--- name: has_lasted_enough_to_report
--- Whether incident i of subscription s has lasted long enough to report.
--- Paused subscriptions and tenants are excluded, because the pause is reported instead.
-i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
-AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
-AND s.state = 'active' AND s.removed_at IS NULL
-AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
-
 -- name: check_subscription_paused
 -- Skip subscriptions that get only Fencepost's own events,
 -- so that an endpoint that rejects alerts does not cause another alert.
@@ -167,7 +130,7 @@ SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
  WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.off_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern)
-                WHERE p.pattern NOT LIKE 'fencepost.%%')
+                WHERE NOT {is_own_type(p.pattern)})
    -- Keep an alert that is already open on this node.
    -- Otherwise moving the tenant would close the alert, and announce that the pause has ended.
    AND ({is_tracked_by_this_node}
@@ -188,7 +151,7 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
           AND NOT fencepost_is_test(d.event_type)
         ORDER BY d.tenant, d.id
         LIMIT 1) w
- WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL AND w.seconds >= %(least)s
+ WHERE {is_tenant_paused} AND n.removed_at IS NULL AND w.seconds >= %(least)s
  ORDER BY w.seconds DESC
  LIMIT 1
 
@@ -250,7 +213,7 @@ over AS (
     RETURNING a.*
 ),
 noted AS (UPDATE webhook_alerts_evaluated SET at = t.now FROM t)
-SELECT {columns}
+SELECT {alert_columns}
   FROM (SELECT n.* FROM seen n WHERE n.opened_at = n.seen_at
         UNION ALL
         SELECT o.* FROM over o) a
@@ -277,7 +240,7 @@ WITH a AS (
       FROM (SELECT fencepost_now() AS now) t
     RETURNING *
 )
-SELECT {columns} FROM a LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
+SELECT {alert_columns} FROM a LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
 
 -- name: insert_turned_off_alerts
 -- Record each subscription that a worker has just turned off, once.
@@ -295,17 +258,17 @@ WITH a AS (
                                      WHERE o.kind = 'subscription.off')
     RETURNING *
 )
-SELECT {columns} FROM a JOIN webhook_subscriptions s ON s.id = a.subscription_id
+SELECT {alert_columns} FROM a JOIN webhook_subscriptions s ON s.id = a.subscription_id
 
 -- name: read_open_alerts
-SELECT {columns}
+SELECT {alert_columns}
   FROM webhook_alerts a
   LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
  WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND a.kind = ANY (%(kinds)s)
  ORDER BY a.opened_at, a.id
 
 -- name: list_alerts
-SELECT {columns}
+SELECT {alert_columns}
   FROM webhook_alerts a
   LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
  WHERE a.opened_at IS NOT NULL AND a.kind = ANY (%(kinds)s)

@@ -6,11 +6,10 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
-from typing import Any, Final, LiteralString, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
-from psycopg import Connection, sql
+from psycopg import Connection
 
 from fencepost.deliveries.reasons import (
     REASON_BY_CODE,
@@ -29,7 +28,6 @@ from fencepost.health.diagnosis import (
 )
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, HealthStatus
 from fencepost.store.each_node import merge_node_mappings
-from fencepost.store.health.account_conditions import IS_ON_HOLD_SQL
 from fencepost.store.lists import (
     fetch_column,
     fetch_one,
@@ -39,7 +37,6 @@ from fencepost.store.lists import (
 )
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
-from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
 _SQL = load_named_statements("health/diagnoses.sql")
@@ -138,9 +135,7 @@ def survey_subscription_health(
         return UnhealthySubscriptions(
             _only_unhealthy_diagnoses(diagnose_subscriptions(conn, [sub]))
         )
-    delayed_ids = fetch_column(
-        conn, _expand_sql_fragments(_SQL.list_possibly_delayed_subscriptions), _COMMON_QUERY_PARAMS
-    )
+    delayed_ids = fetch_column(conn, _SQL.list_possibly_delayed_subscriptions, _COMMON_QUERY_PARAMS)
     examined = delayed_ids[:maximum]
     max_named = MAX_LISTED_PER_HEALTH_STATUS if maximum else maximum
     from_incidents = _diagnose_from_incidents(conn, delayed_ids, max_listed=max_named)
@@ -169,16 +164,15 @@ def survey_blocked(conn: Connection[Any]) -> UnhealthySubscriptions:
         code for code, each in REASON_BY_CODE.items() if each.alert != AlertKind.DELIVERIES_BLOCKED
     ]
     params = _COMMON_QUERY_PARAMS | {"other_reasons": other_reasons}
-    suspects = fetch_column(
-        conn, _expand_sql_fragments(_SQL.list_possibly_delayed_subscriptions), params
-    )
-    query = sql.SQL(_SQL.list_possibly_blocked_subscriptions).format(
-        delay_reasons=_expand_sql_fragments(_SQL.read_delivery_delay_reasons)
-    )
+    suspects = fetch_column(conn, _SQL.list_possibly_delayed_subscriptions, params)
     ids: list[UUID] = []
     for first in range(0, len(suspects), _SUBSCRIPTIONS_PER_BATCH):
         batch = suspects[first : first + _SUBSCRIPTIONS_PER_BATCH]
-        ids += fetch_column(conn, query, params | {"subs": encode_uuid_array(batch)})
+        ids += fetch_column(
+            conn,
+            _SQL.list_possibly_blocked_subscriptions,
+            params | {"subs": encode_uuid_array(batch)},
+        )
     return UnhealthySubscriptions(_only_unhealthy_diagnoses(diagnose_subscriptions(conn, ids)))
 
 
@@ -196,7 +190,7 @@ def _diagnose_from_incidents(
     params = {"suspects": encode_uuid_array(delayed_ids), "named": max_listed}
     diagnoses = {}
     unlisted_counts = Counter[str]()
-    rows = conn.execute(_expand_sql_fragments(_SQL.diagnose_from_incidents), params, binary=True)
+    rows = conn.execute(_SQL.diagnose_from_incidents, params, binary=True)
     for unlisted_count, id_, name, tenant, *incident_columns in rows:
         result = diagnosis.diagnose_subscription(
             SubscriptionHealthFacts(
@@ -255,9 +249,7 @@ def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDel
             "reasons": encode_text_array(each.reason for each in batch),
             "messages": encode_text_array(each.message for each in batch),
         }
-        conn.execute(
-            _expand_sql_fragments(_SQL.record_release_reasons), _COMMON_QUERY_PARAMS | params
-        )
+        conn.execute(_SQL.record_release_reasons, _COMMON_QUERY_PARAMS | params)
         return batch
 
     # Ignore rows that the database refuses: the next release records the reason again.
@@ -277,9 +269,7 @@ def _read_delivery_delay_reasons(
     conn: Connection[Any], params: Mapping[str, Any]
 ) -> dict[UUID, list[Problem]]:
     waits = defaultdict(list)
-    for id_, code, *details in conn.execute(
-        _expand_sql_fragments(_SQL.read_delivery_delay_reasons), params
-    ).fetchall():
+    for id_, code, *details in conn.execute(_SQL.read_delivery_delay_reasons, params).fetchall():
         waits[id_].append(Problem(reason_for_code(code), *details))
     return waits
 
@@ -292,7 +282,7 @@ def _diagnose_subscription_batch(
     now = read_database_time(conn)
     facts_by_id = {}
     rows = conn.execute(
-        _expand_sql_fragments(_SQL.read_pauses_and_incidents),
+        _SQL.read_pauses_and_incidents,
         params | {"waiting": encode_uuid_array(waits)},
     ).fetchall()
     for id_, name, tenant, pause, paused_at, has_delivered, is_down, *incident_columns in rows:
@@ -307,38 +297,10 @@ def _diagnose_subscription_batch(
             is_down=is_down,
         )
     if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_unreplicated_subscriptions):
-        for id_, tenant, since in conn.execute(
-            _expand_sql_fragments(_SQL.read_unreplicated_subscriptions), params
-        ):
+        for id_, tenant, since in conn.execute(_SQL.read_unreplicated_subscriptions, params):
             behind = Problem(reason_for_code("node_behind"), since)
             facts_by_id[id_] = SubscriptionHealthFacts(now, str(id_), tenant, waits=[behind])
     diagnoses = {id_: diagnosis.diagnose_subscription(each) for id_, each in facts_by_id.items()}
     if is_bound_to_tenant(conn):
         return {id_: each.for_customer() for id_, each in diagnoses.items()}
     return diagnoses
-
-
-def is_head_on_hold_sql(sub: LiteralString) -> sql.Composed:
-    """Return the subquery ``is_head_on_hold`` for the subscription id in the column ``sub``."""
-    return sql.SQL(_SQL.is_head_on_hold).format(
-        sub=sql.SQL(sub), is_on_hold=sql.SQL(IS_ON_HOLD_SQL)
-    )
-
-
-@cache
-def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    is_troubled = sql.SQL(_SQL.is_incident_unhealthy)
-    is_deferred = sql.SQL(IS_DEFERRED_SQL)
-    return sql.SQL(statement).format(
-        unhealthy_incidents_subquery=sql.SQL(_SQL.unhealthy_incidents_subquery).format(
-            is_incident_unhealthy=is_troubled
-        ),
-        stuck_work_ctes=sql.SQL(_SQL.stuck_work_ctes),
-        incident_health_columns=sql.SQL(_SQL.incident_health_columns),
-        is_incident_unhealthy=is_troubled,
-        is_deferred=is_deferred,
-        is_head_on_hold=is_head_on_hold_sql("h.id"),
-        delivery_on_hold_subquery=sql.SQL(_SQL.delivery_on_hold_subquery).format(
-            is_deferred=is_deferred
-        ),
-    )

@@ -4,9 +4,9 @@
 
 -- name: read_pauses_and_incidents
 SELECT s.id, s.name, s.tenant,
-       CASE WHEN s.off_at IS NOT NULL THEN 'off' WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused'
+       CASE WHEN s.off_at IS NOT NULL THEN 'off' WHEN {is_tenant_paused} THEN 'tenant_paused'
             WHEN s.state = 'paused' THEN 'paused' END AS pause,
-       coalesce(s.off_at, CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at
+       coalesce(s.off_at, CASE WHEN {is_tenant_paused} THEN n.paused_at
                                WHEN s.state = 'paused' THEN s.paused_at END) AS paused_at,
        CASE WHEN s.id = ANY (%(waiting)s::uuid[]) THEN (
            SELECT true FROM webhook_rollups r
@@ -33,9 +33,9 @@ SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id
        i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
- WHERE {is_incident_unhealthy} AND s.state = 'active' AND s.removed_at IS NULL
+ WHERE {is_incident_unhealthy} AND {is_active}
    AND coalesce(s.tenant, '') NOT IN (SELECT n.id FROM webhook_tenants n
-                                       WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL)
+                                       WHERE {is_tenant_paused} AND n.removed_at IS NULL)
    AND i.subscription_id NOT IN (SELECT unnest(%(suspects)s::uuid[]))
  ORDER BY i.subscription_id, i.closed_at DESC NULLS FIRST
 
@@ -77,7 +77,7 @@ unfanned AS MATERIALIZED (
       LEFT JOIN LATERAL (
            SELECT r.error FROM webhook_set_aside r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
      CROSS JOIN LATERAL unnest(ARRAY[coalesce(o.tenant, ''), '*']) AS w(whose)
-     WHERE o.created_at < (SELECT late FROM t) AND e.event_type NOT LIKE 'fencepost.%%'
+     WHERE o.created_at < (SELECT late FROM t) AND NOT {is_own_type(e.event_type)}
      GROUP BY 1, 2, 3, 5
 ),
 set_aside AS MATERIALIZED (
@@ -101,12 +101,6 @@ unreaped AS MATERIALIZED (
 SELECT d.id FROM webhook_deliveries d
  WHERE {is_deferred} AND d.deferred_for = 'hold' AND d.subscription_id = s.id
  ORDER BY d.event_type COLLATE "C" LIMIT 1
-
--- name: is_head_on_hold
--- Whether the first delivery of an ordered subscription is on hold, so that the others wait behind it.
-SELECT {is_on_hold} FROM webhook_deliveries d
- WHERE d.subscription_id = {sub} AND d.is_ordered AND d.next_attempt_at IS NOT NULL
- ORDER BY d.position, d.id LIMIT 1
 
 -- name: read_delivery_delay_reasons
 WITH
@@ -139,7 +133,7 @@ behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.needs_upgrade THEN 'workers_too_old'
-                WHEN h.ordered AND ({is_head_on_hold}) THEN 'on_hold'
+                WHEN h.ordered AND ({is_head_on_hold(h.id)}) THEN 'on_hold'
                 WHEN h.ordered THEN 'order'
                 WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1)
                 THEN 'slowed'
@@ -195,7 +189,7 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
 -- name: list_possibly_blocked_subscriptions
 -- The given subscriptions, without those that wait only for reasons that have another alert than deliveries.blocked.
 SELECT o.id FROM unnest(%(subs)s::uuid[]) AS o(id)
- WHERE o.id NOT IN (SELECT w.id FROM ({delay_reasons}) w GROUP BY w.id
+ WHERE o.id NOT IN (SELECT w.id FROM ({read_delivery_delay_reasons}) w GROUP BY w.id
                     HAVING bool_and(w.reason = ANY (%(other_reasons)s::text[])))
 
 -- name: has_unreplicated_subscriptions
@@ -218,7 +212,7 @@ WITH RECURSIVE
 -- Skip through the index to find the first delivery of each lane that is not empty.
 head AS (
     (SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
-      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+      WHERE {is_waiting}
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at
       LIMIT 1)
     UNION ALL
@@ -226,7 +220,7 @@ head AS (
       FROM head h
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+            WHERE {is_waiting}
               AND (d.subscription_id, d.lane) > (h.subscription_id, h.lane)
             ORDER BY d.subscription_id, d.lane, d.next_attempt_at
             LIMIT 1) following
@@ -260,7 +254,7 @@ suspects (id, rank) AS (
 )
 SELECT o.id
   FROM (SELECT o.id, min(o.rank) AS rank FROM suspects o GROUP BY o.id) o
- WHERE (SELECT s.state = 'active' AND s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = o.id) IS NOT FALSE
+ WHERE (SELECT {is_active} FROM webhook_subscriptions s WHERE s.id = o.id) IS NOT FALSE
  ORDER BY o.rank, uuid_hash(o.id)
 
 -- name: list_subscription_ids_of_tenants
@@ -270,8 +264,8 @@ SELECT a.id FROM webhook_absent_subscriptions a WHERE a.tenant = ANY (%(tenants)
 
 -- name: read_active_subscription_names
 SELECT s.id, s.name FROM webhook_subscriptions s
- WHERE s.id = ANY (%(subs)s::uuid[]) AND s.removed_at IS NULL AND s.state = 'active'
-   AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
+ WHERE s.id = ANY (%(subs)s::uuid[]) AND {is_active}
+   AND NOT {has_paused_tenant}
 
 -- name: has_embargo
 SELECT EXISTS (SELECT FROM webhook_tenants_behind)
@@ -284,12 +278,12 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
          WHERE s.state = 'paused' AND s.off_at IS NOT NULL AND s.stop_cause = 'gone' AND s.removed_at IS NULL) AS gone,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
-           AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL) AS paused,
+           AND NOT {has_paused_tenant}) AS paused,
        (SELECT count(*)
           FROM webhook_tenants n
          CROSS JOIN LATERAL (
                SELECT FROM webhook_subscriptions s WHERE s.tenant = n.id AND s.removed_at IS NULL OFFSET 0) s
-         WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
+         WHERE {is_tenant_paused} AND n.removed_at IS NULL) AS tenant_paused
 
 -- name: record_release_reasons
 -- For each subscription and release reason, keep the latest released delivery as an example.

@@ -19,7 +19,10 @@ from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load_named_statements
 
-_SQL = load_named_statements("health/incidents.sql")
+INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
+_SQL = load_named_statements(
+    "health/incidents.sql", columns=", ".join(f'"{name}"' for name in INCIDENT_COLUMN_NAMES)
+)
 _CONDITION_BY_FILTER = {
     "everything": _SQL.no_condition,
     "unsettled": _SQL.is_unsettled,
@@ -30,8 +33,6 @@ _CONDITION_BY_FILTER = {
     "until": _SQL.until_condition,
 }
 
-INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
-_INCIDENT_COLUMNS_SQL: Final = sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES))
 _MAX_LISTED_REPLAYS: Final = 20
 
 
@@ -64,8 +65,7 @@ def incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> In
 
 def find_incident(conn: Connection[Any], id_: UUID) -> Incident | None:
     """Return an incident, if this node has it."""
-    query = sql.SQL(_SQL.find_incident).format(columns=_INCIDENT_COLUMNS_SQL)
-    return next(iter(fetch_incidents_by_query(conn, query, {"id": id_})), None)
+    return next(iter(fetch_incidents_by_query(conn, _SQL.find_incident, {"id": id_})), None)
 
 
 def get_incident(conn: Connection[Any], id_: UUID) -> Incident:
@@ -97,7 +97,7 @@ def list_incidents(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _INCIDENT_COLUMNS_SQL, "conditions": conditions},
+        parts={"conditions": conditions},
     )
 
 

@@ -9,9 +9,6 @@ SELECT {columns} FROM webhook_incidents i
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: no_condition
-true
-
 -- name: subscription_condition
 i.subscription_id = %(sub)s
 

@@ -7,16 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cache
 from typing import Any, Final, LiteralString, NamedTuple, cast
 from uuid import UUID
 
-from psycopg import Connection, sql
+from psycopg import Connection
 
 from fencepost.errors import NotFoundError
 from fencepost.health import messages
 from fencepost.health.messages import MailItem, MailSendingStatus
-from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value, force_index_order
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
@@ -114,8 +112,7 @@ def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> No
 def _lock_waiting_messages(
     conn: Connection[Any], tenant: str | None
 ) -> list[tuple[UUID, str, list[MailItem]]]:
-    statement = _expand_sql_fragments(_SQL.lock_waiting_messages)
-    return conn.execute(statement, {"tenant": tenant}, prepare=False).fetchall()
+    return conn.execute(_SQL.lock_waiting_messages, {"tenant": tenant}, prepare=False).fetchall()
 
 
 def _set_items_or_drop_message(conn: Connection[Any], id_: UUID, items: Sequence[MailItem]) -> None:
@@ -147,9 +144,7 @@ def claim_message(
             if due is None:
                 return None
             params = _params_of(due) | {"own_failure": messages.OWN_FAILURE_PREFIX}
-            if not conn.execute(
-                _expand_sql_fragments(_SQL.postpone_behind_earlier_message), params
-            ).rowcount:
+            if not conn.execute(_SQL.postpone_behind_earlier_message, params).rowcount:
                 params["lease"] = _MESSAGE_LEASE_DURATION
                 return fetch_one(conn, QueuedMessage, _SQL.claim_message, params)
 
@@ -158,7 +153,7 @@ def _lock_due(
     conn: Connection[Any], statement: LiteralString, environment: str | None
 ) -> MailSendingStatus | None:
     params = {"environment": environment}
-    return fetch_one(conn, MailSendingStatus, _expand_sql_fragments(statement), params)
+    return fetch_one(conn, MailSendingStatus, statement, params)
 
 
 def renew_lease(conn: Connection[Any], mail: QueuedMessage) -> None:
@@ -184,9 +179,8 @@ def record_send_outcome(
 
 def _update_other_messages(conn: Connection[Any], mail: QueuedMessage, *, is_sent: bool) -> None:
     """Wake the message that waited for this one, and drop outdated items from those it overtook."""
-    statement = _expand_sql_fragments(_SQL.lock_other_messages_to_recipient)
     params = _params_of(mail) | {"is_sent": is_sent}
-    for other in fetch_all(conn, MailSendingStatus, statement, params):
+    for other in fetch_all(conn, MailSendingStatus, _SQL.lock_other_messages_to_recipient, params):
         items = messages.without_outdated(other.items, mail.items)
         if other.attempts == 0:
             conn.execute(_SQL.reschedule_message, {"id": other.id, "at": other.created_at})
@@ -239,18 +233,14 @@ def was_any_mail_attempted(conn: Connection[Any]) -> bool:
 
 def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailSendingStatus:
     """Return the status of a test message, or raise NotFoundError."""
-    if status := fetch_one(
-        conn, MailSendingStatus, _expand_sql_fragments(_SQL.read_test_message_status), {"id": id_}
-    ):
+    if status := fetch_one(conn, MailSendingStatus, _SQL.read_test_message_status, {"id": id_}):
         return status
     raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
 
 
 def list_unsent_messages(conn: Connection[Any], limit: int) -> list[MailSendingStatus]:
     """List the newest messages that wait or have failed, the operators' first, without tests."""
-    return fetch_all(
-        conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_unsent_messages), {"limit": limit}
-    )
+    return fetch_all(conn, MailSendingStatus, _SQL.list_unsent_messages, {"limit": limit})
 
 
 def list_mail_about_incident(
@@ -258,15 +248,4 @@ def list_mail_about_incident(
 ) -> list[MailSendingStatus]:
     """List the earliest messages that mention an incident."""
     params = {"incident": str(incident_id), "tenant": tenant, "since": since, "limit": 200}
-    return fetch_all(
-        conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_mail_about_incident), params
-    )
-
-
-@cache
-def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    return sql.SQL(statement).format(
-        is_unsent=sql.SQL(_SQL.is_unsent),
-        is_environment_accepted=sql.SQL(IS_ENVIRONMENT_ACCEPTED_SQL),
-        status_columns=sql.SQL(_SQL.status_columns),
-    )
+    return fetch_all(conn, MailSendingStatus, _SQL.list_mail_about_incident, params)

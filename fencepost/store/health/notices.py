@@ -9,11 +9,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache
 from typing import Any, Final, LiteralString, cast
 from uuid import UUID
 
-from psycopg import Connection, sql
+from psycopg import Connection
 
 from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
 from fencepost.deliveries.filters import DeliveryFilter
@@ -98,7 +97,7 @@ def _has_left_many_dead_letters(conn: Connection[Any], incident: Incident) -> bo
 def _claim_notices_by_query(
     conn: Connection[Any], statement: LiteralString
 ) -> list[EndpointNotice]:
-    return fetch_all(conn, EndpointNotice, _expand_sql_fragments(statement), _NOTICE_CLAIM_PARAMS)
+    return fetch_all(conn, EndpointNotice, statement, _NOTICE_CLAIM_PARAMS)
 
 
 def publish_notices(
@@ -212,15 +211,3 @@ def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[
 def count_expiring_certs(conn: Connection[Any]) -> dict[int, int]:
     """For each warning period in days, count the client certificates that expire by its end."""
     return dict(conn.execute(_SQL.count_expiring_certs, _NOTICE_CLAIM_PARAMS).fetchall())
-
-
-@cache
-def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    alerts = load_named_statements("health/alerts.sql")
-    return sql.SQL(statement).format(
-        endpoint_columns=sql.SQL(_SQL.endpoint_columns),
-        recipients_column=sql.SQL(_SQL.recipients_column),
-        is_tracked_by_this_node=sql.SQL(alerts.is_tracked_by_this_node),
-        has_lasted_enough_to_report=sql.SQL(alerts.has_lasted_enough_to_report),
-        is_still_failing=sql.SQL(alerts.is_still_failing),
-    )

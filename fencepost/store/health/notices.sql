@@ -82,7 +82,7 @@ told AS (
 SELECT {endpoint_columns}, 'recovered' AS kind, 'complete' AS reason,
        i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter,
        CASE WHEN s.off_at IS NOT NULL THEN 'off'
-            WHEN s.state = 'paused' OR n.paused_reason IS NOT NULL THEN 'paused' END AS stopped_as
+            WHEN s.state = 'paused' OR {is_tenant_paused} THEN 'paused' END AS stopped_as
   FROM told i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id AND s.tenant = i.tenant AND s.removed_at IS NULL
   LEFT JOIN webhook_tenants n ON n.id = s.tenant
@@ -127,7 +127,7 @@ over AS (
     RETURNING *
 )
 SELECT {endpoint_columns}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_expiring' END AS kind, n.since,
-       CASE WHEN n.kind = 'paused' AND s.state = 'active' AND s.removed_at IS NULL
+       CASE WHEN n.kind = 'paused' AND {is_active}
                  AND s.stop_cause = ANY (%(told_pauses)s::text[])
                  AND (SELECT true FROM webhook_incidents i
                        WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.told_at IS NOT NULL) IS NULL

@@ -17,12 +17,6 @@ from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
 _SQL = load_named_statements("health/routes.sql")
-_IS_ANYONE_UNANSWERED = _SQL.is_any_endpoint_or_route_unreachable.format(
-    is_failing_without_response=_SQL.is_failing_without_response
-)
-_LIST_UNANSWERED = _SQL.list_endpoints_without_response.format(
-    is_failing_without_response=_SQL.is_failing_without_response
-)
 
 _ERRORS: Final = {"errors": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]}
 _TRAIL_ROWS_SEARCHED: Final = 20_000
@@ -41,7 +35,7 @@ def list_failing_routes(conn: Connection[Any]) -> list[Route]:
 
 def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime | None) -> None:
     """Apply a batch of trail rows after the incidents have. Only the last batch has ``now``."""
-    if not fetch_value(conn, _IS_ANYONE_UNANSWERED, _ERRORS):
+    if not fetch_value(conn, _SQL.is_any_endpoint_or_route_unreachable, _ERRORS):
         return
     stored = {name.value: Route(name) for name in RouteName}
     stored |= {each.name: each for each in list_routes(conn)}
@@ -86,7 +80,8 @@ def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
 def _list_unanswered(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:
     since = route.worked_until
     rows = conn.execute(
-        _LIST_UNANSWERED, {**_ERRORS, "since": since, "recovered_at": route.recovered_at}
+        _SQL.list_endpoints_without_response,
+        {**_ERRORS, "since": since, "recovered_at": route.recovered_at},
     )
     on_route = [
         TriedEndpoint(*columns)

@@ -13,11 +13,11 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cache, partial
-from typing import Any, Final, LiteralString, NamedTuple
+from functools import partial
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from psycopg import Connection, sql
+from psycopg import Connection
 from psycopg.errors import QueryCanceled
 from psycopg.rows import args_row, dict_row
 
@@ -51,11 +51,6 @@ from fencepost.store.queries import (
 from fencepost.store.sending import deferrals
 from fencepost.subscriptions.states import ChangeCause
 
-_SQL = load_named_statements("health/tracking.sql")
-_ROLLUP_SQL = load_named_statements("statistics/rollups.sql")
-_READ_BATCH = _SQL.read_next_batch_bounds.format(**dict(_ROLLUP_SQL))
-_PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing_subscriptions, ChangeCause.FAILING)
-
 TRAIL_ROWS_PER_BATCH = 50_000
 """Trail rows per batch. A batch may be larger, because it never splits a transaction."""
 
@@ -76,6 +71,21 @@ _COLUMNS_SKIPPED_BY_UPSERT: Final = frozenset(
     }
 )
 """The columns that updating an incident leaves unchanged. Only notices.py sets ``told_at``."""
+
+_ROLLUP_SQL = load_named_statements("statistics/rollups.sql")
+_SQL = load_named_statements(
+    "health/tracking.sql",
+    columns=", ".join(f'"{name}"' for name in INCIDENT_COLUMN_NAMES),
+    assignments=", ".join(
+        f'"{name}" = excluded."{name}"'
+        for name in INCIDENT_COLUMN_NAMES
+        if name not in _COLUMNS_SKIPPED_BY_UPSERT
+    ),
+    has_missing_deliveries=account_conditions.fragment(
+        "has_missing_deliveries", "i.subscription_id"
+    ).as_string(),
+)
+_PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing_subscriptions, ChangeCause.FAILING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,12 +141,8 @@ def update_incidents(
 ) -> IncidentUpdateResult:
     """Apply the next batch of attempt outcomes to the incidents, and timeouts once caught up."""
     conn.execute(_ROLLUP_SQL.force_index_scans_and_hash_joins)
-    conn.execute(
-        _SQL.restart_after_restore.format(
-            is_from_another_cluster=_ROLLUP_SQL.is_from_another_cluster
-        )
-    )
-    batch = conn.execute(_READ_BATCH, {"rows": rows or TRAIL_ROWS_PER_BATCH})
+    conn.execute(_SQL.restart_after_restore)
+    batch = conn.execute(_SQL.read_next_batch_bounds, {"rows": rows or TRAIL_ROWS_PER_BATCH})
     ((upto, pending, stop, last_stop, now, has_news),) = batch
     is_caught_up = stop is None
     params = {
@@ -148,13 +154,11 @@ def update_incidents(
     outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
     conn.execute(_SQL.reset_planner_settings)
     conn.execute(
-        _expand_sql_fragments(_SQL.reopen_incidents_after_off),
+        _SQL.reopen_incidents_after_off,
         {"now": now, "subs": encode_uuid_array(outcomes)},
     )
     if is_caught_up:
-        for id_ in fetch_column(
-            conn, _expand_sql_fragments(_SQL.list_subscriptions_to_review), {"now": now}
-        ):
+        for id_ in fetch_column(conn, _SQL.list_subscriptions_to_review, {"now": now}):
             outcomes.setdefault(id_, [])
     as_of = now if is_caught_up else None
     if not outcomes:
@@ -201,10 +205,8 @@ def _apply_outcomes_to_incidents(
     """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
     params = {"subs": encode_uuid_array(outcomes)}
     with conn.cursor(row_factory=args_row(SubscriptionSnapshot), binary=True) as cur:
-        endpoints = cur.execute(_expand_sql_fragments(_SQL.read_endpoint_states), params).fetchall()
-    open_incidents = fetch_incidents_by_query(
-        conn, _expand_sql_fragments(_SQL.read_current_incidents), params
-    )
+        endpoints = cur.execute(_SQL.read_endpoint_states, params).fetchall()
+    open_incidents = fetch_incidents_by_query(conn, _SQL.read_current_incidents, params)
     current = {incident.subscription_id: incident for incident in open_incidents}
     without_incident = {id_: outcomes[id_] for id_ in outcomes.keys() - current}
     earlier_successes = _read_successes_before_failure(conn, without_incident)
@@ -260,7 +262,7 @@ def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
             {name: getattr(record, name) for name in INCIDENT_COLUMN_NAMES} for record in to_save
         ]
         params = {"records": msgspec.json.encode(rows).decode()}
-        conn.execute(_expand_sql_fragments(_SQL.upsert_incidents), params)
+        conn.execute(_SQL.upsert_incidents, params)
         append_incident_history(conn, [step for record in to_save for step in record.steps])
 
 
@@ -315,7 +317,7 @@ def _settle_incidents(
     """
     params = {"subs": encode_uuid_array(subs), "settled_after": settled_after}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        rows = cur.execute(_expand_sql_fragments(_SQL.list_incidents_to_settle), params).fetchall()
+        rows = cur.execute(_SQL.list_incidents_to_settle, params).fetchall()
     changed = []
     for row in rows:
         facts = _SettlingFacts(*map(row.pop, _SettlingFacts._fields))
@@ -357,9 +359,7 @@ def _has_events_to_fetch(conn: Connection[Any], incident: Incident, *, is_thorou
 
 def list_spread_incidents(conn: Connection[Any]) -> Sequence[Incident]:
     """Return the recovered incidents that cannot be settled without asking the other nodes."""
-    return fetch_incidents_by_query(
-        conn, _expand_sql_fragments(_SQL.list_incidents_spanning_nodes), {}
-    )
+    return fetch_incidents_by_query(conn, _SQL.list_incidents_spanning_nodes, {})
 
 
 def settle_unwatched_incidents(
@@ -381,7 +381,7 @@ def settle_unwatched_incidents(
 
 def list_settled_too_early(conn: Connection[Any]) -> list[UUID]:
     """Return the settled incidents that have events to fetch, because a source was late."""
-    settled = fetch_incidents_by_query(conn, _expand_sql_fragments(_SQL.list_settled_after_off), {})
+    settled = fetch_incidents_by_query(conn, _SQL.list_settled_after_off, {})
     return [each.id for each in settled if _has_events_to_fetch(conn, each, is_thorough=True)]
 
 
@@ -405,27 +405,3 @@ def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
 def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of old incidents, and of those of removed tenants."""
     return delete_batch(conn, _SQL.delete_old_incidents, keep=keep)
-
-
-@cache
-def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    updated_columns = [
-        name for name in INCIDENT_COLUMN_NAMES if name not in _COLUMNS_SKIPPED_BY_UPSERT
-    ]
-    assignments = [
-        sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in updated_columns
-    ]
-    return sql.SQL(statement).format(
-        columns=sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES)),
-        assignments=sql.SQL(", ").join(assignments),
-        is_tracked_by_this_node=sql.SQL(
-            load_named_statements("health/alerts.sql").is_tracked_by_this_node
-        ),
-        state=sql.SQL(load_named_statements("configuration/subscriptions.sql").state_expression),
-        is_newest_incident=sql.SQL(_SQL.is_newest_incident),
-        may_span_nodes=sql.SQL(_SQL.may_span_nodes),
-        subscription_stopped_at=sql.SQL(_SQL.subscription_stopped_at),
-        has_missing_deliveries=account_conditions.fragments("i.subscription_id")[
-            "has_missing_deliveries"
-        ],
-    )

@@ -50,7 +50,7 @@ progress AS (
 ),
 failures AS MATERIALIZED (
     SELECT d.subscription_id, e.*, coalesce(e.detail ->> 'class', 'failed') AS cause, n.state = 'DLQ' AS is_dead,
-           d.event_type LIKE 'fencepost.%%' AS is_own,
+           {is_own_type(d.event_type)} AS is_own,
            n.state = 'DLQ' AND n.detail ->> 'reason' <> 'budget_spent' AS is_rejected,
            (SELECT p.state FROM webhook_delivery_attempts p
              WHERE p.delivery_id = e.delivery_id AND p.seq < e.seq
@@ -148,7 +148,7 @@ coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at E
 -- name: read_endpoint_states
 -- In a fleet, only a tenant's own node tracks its incidents.
 -- A subscription without a single tenant has separate incidents on every node.
-SELECT s.id, nullif(s.tenant, '*') AS tenant, {state}, s.stop_cause,
+SELECT s.id, nullif(s.tenant, '*') AS tenant, {subscription_state}, s.stop_cause,
        {subscription_stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
        s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at,
        greatest((SELECT max(h.released_at) FROM webhook_sending_holds h),
@@ -286,7 +286,7 @@ to_stop (id, reason, judged_resumed_at) AS (
     SELECT f.id, f.reason, coalesce(f.resumed_at, '-infinity')
       FROM unnest(%(subs)s::uuid[], %(reasons)s::text[], %(resumes)s::timestamptz[]) AS f(id, reason, resumed_at)
 ),
-{automatic_stop_ctes}
+{stop_ctes}
 SELECT id FROM paused
 
 -- name: delete_old_incidents

@@ -11,9 +11,6 @@ SELECT id, actor, action, target, params, affected, outcome, request_id, address
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: no_condition
-true
-
 -- name: actor_condition
 actor = %(actor)s
 

@@ -52,9 +52,6 @@ from fencepost.store.queries import load_named_statements
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")
-_DELIVERY_COLUMNS_SQL: sql.Composable = sql.SQL(_SQL.delivery_columns).format(
-    is_deferred=sql.SQL(lists.IS_STILL_DEFERRED_SQL)
-)
 
 MAX_SEARCH_HITS: Final = 50
 """The maximum number of search results of each kind."""
@@ -98,7 +95,7 @@ def list_deliveries(
     scope = resolve_relative_times(conn, scope)
     merged_values: Sequence[object] = ()
     remaining_filter = scope
-    parts = {"columns": _DELIVERY_COLUMNS_SQL}
+    parts: dict[str, sql.Composable] = {}
     if len(scope.sub) > 1:
         merged_values = scope.sub
         remaining_filter = replace(scope, sub=())
@@ -131,9 +128,7 @@ def reload_and_match_deliveries(
 ) -> list[tuple[Delivery, bool]]:
     """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
-    query = sql.SQL(_SQL.reload_and_match_deliveries).format(
-        columns=_DELIVERY_COLUMNS_SQL, conditions=conditions
-    )
+    query = sql.SQL(_SQL.reload_and_match_deliveries).format(conditions=conditions)
     with conn.cursor(row_factory=kwargs_row(_delivery_with_match_flag)) as cur:
         return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
 
@@ -148,9 +143,8 @@ def _delivery_from_row(*, current_state: str, **rest: Any) -> Delivery:  # noqa:
 
 def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
     """Return a delivery, or raise NotFoundError."""
-    query = sql.SQL(_SQL.get_delivery).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
-        delivery = cur.execute(query, {"id": delivery_id}).fetchone()
+        delivery = cur.execute(_SQL.get_delivery, {"id": delivery_id}).fetchone()
     if delivery is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     return delivery
@@ -161,18 +155,18 @@ def list_event_deliveries(
 ) -> list[Delivery]:
     """List an event's deliveries in creation order, or with the worst failures first."""
     params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
-    query = sql.SQL(_SQL.list_event_deliveries).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
-        return cur.execute(query, params).fetchall()
+        return cur.execute(_SQL.list_event_deliveries, params).fetchall()
 
 
 def list_deliveries_of_events(
     conn: Connection[Any], ids: Sequence[UUID], *, maximum: int
 ) -> list[Delivery]:
     """List up to ``maximum`` deliveries for each of these events, oldest first."""
-    query = sql.SQL(_SQL.list_deliveries_of_events).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
-        return cur.execute(query, {"ids": list(ids), "maximum": maximum}).fetchall()
+        return cur.execute(
+            _SQL.list_deliveries_of_events, {"ids": list(ids), "maximum": maximum}
+        ).fetchall()
 
 
 def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
@@ -291,8 +285,7 @@ def replay_delivery(
     """
     require_transaction(conn)
     reason = validate_action_reason(reason)
-    replay_ctes = sql.SQL(_SQL.replay_ctes).format(guard=sql.SQL(_SQL.no_condition))
-    query = sql.SQL(_SQL.replay_delivery).format(ctes=replay_ctes)
+    query = _SQL.replay_delivery
     params = {"id": delivery_id, "actor": actor, "reason": reason, "replay_id": None}
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, params).fetchone()
@@ -338,10 +331,10 @@ def discard_delivery(
     """
     require_transaction(conn)
     reason = validate_action_reason(reason)
-    discard_ctes = sql.SQL(_SQL.discard_ctes).format(guard=sql.SQL(_SQL.no_condition))
-    query = sql.SQL(_SQL.discard_delivery).format(ctes=discard_ctes)
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(query, {"id": delivery_id} | discard_sql_params(actor, reason)).fetchone()
+        row = cur.execute(
+            _SQL.discard_delivery, {"id": delivery_id} | discard_sql_params(actor, reason)
+        ).fetchone()
     if row is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     if row["obstacle"] == "discarded":

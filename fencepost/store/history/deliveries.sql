@@ -9,9 +9,9 @@
 -- The tenants' view cannot hide them, because partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
 d.budget_start, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
-CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS next_attempt_at,
-CASE WHEN {is_deferred} THEN d.deferred_for END AS deferred_for,
-CASE WHEN {is_deferred} AND d.deferred_for = 'endpoint' THEN d.deferred_until END AS last_request_at,
+CASE WHEN {is_still_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS next_attempt_at,
+CASE WHEN {is_still_deferred} THEN d.deferred_for END AS deferred_for,
+CASE WHEN {is_still_deferred} AND d.deferred_for = 'endpoint' THEN d.deferred_until END AS last_request_at,
 CASE WHEN d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL THEN d.deferred_for END AS waited_for,
 CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
 CASE WHEN fencepost_tenant() IS NULL THEN d.fencing_token ELSE 0 END AS fencing_token,
@@ -22,7 +22,7 @@ CASE WHEN fencepost_tenant() IS NULL OR d.discarded_at IS NULL OR d.dead_reason 
 d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at, d.tenant
 
 -- name: list_deliveries
-SELECT {columns}
+SELECT {delivery_columns}
   FROM webhook_deliveries d
  WHERE {conditions} AND {keyset}
  ORDER BY {order}
@@ -33,7 +33,7 @@ SELECT {columns}
 SELECT d.*
   FROM unnest(%(each)s::{type}[]) AS of(value)
  CROSS JOIN LATERAL (
-       SELECT {columns}
+       SELECT {delivery_columns}
          FROM webhook_deliveries d
         WHERE d.{column} = of.value AND {conditions} AND {keyset}
         ORDER BY {order}
@@ -50,16 +50,16 @@ SELECT d.id, {at} AS at
 OFFSET %(reach)s LIMIT 1
 
 -- name: reload_and_match_deliveries
-SELECT {columns}, ({conditions}) IS TRUE AS matches
+SELECT {delivery_columns}, ({conditions}) IS TRUE AS matches
   FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS shown(id, place)
   JOIN webhook_deliveries d ON d.id = shown.id
  ORDER BY shown.place
 
 -- name: get_delivery
-SELECT {columns} FROM webhook_deliveries d WHERE d.id = %(id)s
+SELECT {delivery_columns} FROM webhook_deliveries d WHERE d.id = %(id)s
 
 -- name: list_event_deliveries
-SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
+SELECT {delivery_columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
  ORDER BY CASE WHEN NOT %(failures_first)s THEN 0
                WHEN d.current_state = 'DELIVERED' OR d.discarded_at IS NOT NULL THEN 3
                WHEN d.current_state = 'DLQ' THEN 0
@@ -70,7 +70,8 @@ SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
 -- name: list_deliveries_of_events
 SELECT d.*
   FROM unnest(%(ids)s::uuid[]) AS e(id)
- CROSS JOIN LATERAL (SELECT * FROM (SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
+ CROSS JOIN LATERAL (SELECT * FROM (SELECT {delivery_columns} FROM webhook_deliveries d
+                                     WHERE d.event_id = e.id OFFSET 0) d
                       ORDER BY d.id LIMIT %(maximum)s) d
 
 -- name: read_trail
@@ -205,7 +206,7 @@ SELECT t.name
 -- name: find_first_unsearched_event
 SELECT (SELECT id FROM webhook_events WHERE id <= %(start)s ORDER BY id DESC OFFSET %(events)s LIMIT 1)
 
--- name: replay_ctes
+-- name: replay_ctes(guard)
 -- CTEs that replay the eligible deliveries in the caller's CTE "picked".
 -- The CTE "judged" lists every locked delivery, with the obstacle that kept it from being replayed, if any.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -286,10 +287,11 @@ trail AS (
 )
 
 -- name: replay_delivery
-WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = %(id)s), {ctes}
+WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = %(id)s),
+{replay_ctes(true)}
 SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
 
--- name: discard_ctes
+-- name: discard_ctes(guard)
 -- CTEs that discard the deliveries in the caller's CTE "picked" that are neither leased nor delivered.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 judged AS MATERIALIZED (
@@ -325,8 +327,5 @@ trail AS (
 )
 
 -- name: discard_delivery
-WITH picked AS MATERIALIZED (SELECT %(id)s::uuid AS id), {ctes}
+WITH picked AS MATERIALIZED (SELECT %(id)s::uuid AS id), {discard_ctes(true)}
 SELECT j.from_state, j.obstacle FROM judged j
-
--- name: no_condition
-true

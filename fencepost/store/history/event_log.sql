@@ -19,9 +19,6 @@ SELECT e.id FROM webhook_events e WHERE {conditions} AND {keyset} ORDER BY {orde
 -- name: event_type_condition
 e.event_type LIKE %(type)s
 
--- name: no_condition
-true
-
 -- name: tenant_condition
 e.tenant = %(tenant)s
 

@@ -42,9 +42,7 @@ _REF_REINDEX_BATCH_SIZE: Final = 200
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
     """Return an event without its payload, or raise NotFoundError."""
-    event = fetch_one(
-        conn, Event, sql.SQL(_SQL.get_event).format(columns=EVENT_COLUMNS_SQL), {"id": event_id}
-    )
+    event = fetch_one(conn, Event, _SQL.get_event, {"id": event_id})
     if event is None:
         raise NotFoundError(f"There is no event {event_id}.")
     return event

@@ -8,7 +8,7 @@ e.only_subscription_id, e.traceparent, e.tracestate, e.erased_at, e.created_at, 
 (SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) IS NULL AS is_fanned_out
 
 -- name: get_event
-SELECT {columns} FROM webhook_events e WHERE e.id = %(id)s
+SELECT {event_columns} FROM webhook_events e WHERE e.id = %(id)s
 
 -- name: read_relayed_at
 SELECT relayed_at FROM webhook_events WHERE id = %(id)s

@@ -131,7 +131,7 @@ def read_new_events(
     events = fetch_all(
         conn,
         CommittedEvent,
-        _SQL.read_new_events.format(event_filter_condition=_SQL.event_filter_condition),
+        _SQL.read_new_events,
         params,
     )
     return PolledEvents(events, replace(position, polled_at=now), last, running)

@@ -18,12 +18,12 @@ SELECT webhook_listen(%(upto)s::bigint, %(xmax)s::bigint);
     (%(tenant)s::text IS NOT DISTINCT FROM '*' OR e.tenant IS NOT DISTINCT FROM %(tenant)s::text)
 AND CASE WHEN e.only_subscription_id IS NOT NULL
          THEN e.only_subscription_id = coalesce(%(sub)s::uuid, e.only_subscription_id)
-         WHEN e.event_type LIKE 'fencepost.%%' THEN e.event_type LIKE ANY (%(own_patterns)s::text[])
+         WHEN {is_own_type(e.event_type)} THEN e.event_type LIKE ANY (%(own_patterns)s::text[])
          ELSE e.event_type LIKE ANY (%(patterns)s::text[]) END
 AND (e.event_type LIKE ANY (%(asked)s::text[])
      OR replace(e.event_type, %(test_prefix)s, '') LIKE ANY (%(asked)s::text[]))
 AND (%(sub)s::uuid IS NULL OR e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[]))
-AND NOT fencepost_is_held(e.event_type, (SELECT webhook_held_types()))
+AND NOT {is_type_on_hold(e.event_type)}
 AND (SELECT p.is_discarded FROM webhook_published_events p WHERE p.id = e.id) IS NOT TRUE
 -- Leave out rows that were restored from another cluster, whose transaction ids this cluster uses again.
 AND e.created_at > to_timestamp(%(started_at)s) - interval '1 hour'

@@ -14,7 +14,6 @@ from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("history/row_timelines.sql")
-_READ_MARKS: Final = _SQL.read_timeline_marks.format(read_trail_starts=_SQL.read_trail_starts)
 
 FENCED_STATE: Final = "FENCED"
 MAX_TRAIL_ROWS_DRAWN: Final = 80
@@ -36,7 +35,7 @@ class TimelineMarker:
 def read_timeline_markers(conn: Connection[Any], ids: Sequence[UUID]) -> list[TimelineMarker]:
     """Return the timeline markers of these deliveries, ordered by delivery and then by trail."""
     params = {"ids": list(ids), "newest": MAX_TRAIL_ROWS_DRAWN}
-    return fetch_all(conn, TimelineMarker, _READ_MARKS, params)
+    return fetch_all(conn, TimelineMarker, _SQL.read_timeline_marks, params)
 
 
 def read_trail_starts(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, datetime]:

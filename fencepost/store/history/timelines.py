@@ -24,7 +24,7 @@ from fencepost.deliveries.timeline import (
 )
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Delivery, Event, FencedWrite, TrailRow
+from fencepost.models import Delivery, Event, FencedWrite, TrailRow
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.deliveries import (
@@ -126,7 +126,6 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
         "event_id": delivery.event_id,
         "event_type": delivery.event_type,
         "id": delivery.id,
-        "silent_after": WORKER_HEARTBEAT_TIMEOUT,
         "tenant": subscription.tenant,
     }
     with conn.cursor(row_factory=dict_row) as cur:

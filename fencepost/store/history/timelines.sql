@@ -32,14 +32,12 @@ SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
                   AND h.subscription_id = d.subscription_id AND NOT fencepost_is_test(h.event_type)
                 ORDER BY h.subscription_id, h.position, h.id LIMIT 1) head
          WHERE d.id = %(id)s AND d.is_ordered AND NOT fencepost_is_test(d.event_type) AND head.id <> d.id) AS behind
-  FROM (SELECT count(*) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') AS workers,
+  FROM (SELECT count(*) FILTER (WHERE {is_worker_alive}) AS workers,
                max(beat_at) AS last_beat,
                -- "trouble" is why a worker cannot claim deliveries. Report it only if no running worker can.
-               CASE WHEN bool_and(trouble IS NOT NULL)
-                         FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
-                    THEN max(trouble) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s
-                                                AND state <> 'stopped') END AS trouble
-          FROM webhook_workers) w
+               CASE WHEN bool_and(trouble IS NOT NULL) FILTER (WHERE {is_worker_alive})
+                    THEN max(trouble) FILTER (WHERE {is_worker_alive}) END AS trouble
+          FROM webhook_workers w) w
   LEFT JOIN webhook_tenants n ON n.id = %(tenant)s AND n.removed_at IS NULL
 
 -- name: read_attempt_trail_rows
@@ -81,7 +79,7 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.noted_at, f
  WHERE f.delivery_id = ANY (%(ids)s)
 
 -- name: list_paused_subscriptions
-SELECT s.id, n.paused_reason IS NOT NULL AS is_tenant_paused
+SELECT s.id, {is_tenant_paused} AS is_tenant_paused
   FROM webhook_subscriptions s
   LEFT JOIN LATERAL (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
- WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL AND (s.state = 'paused' OR n.paused_reason IS NOT NULL)
+ WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL AND (s.state = 'paused' OR {is_tenant_paused})

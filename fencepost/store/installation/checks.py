@@ -12,7 +12,6 @@ from psycopg.rows import class_row
 
 from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
-    WORKER_HEARTBEAT_TIMEOUT,
     is_heartbeat_recent,
 )
 from fencepost.store.installation import bloat
@@ -96,7 +95,7 @@ def list_alive_workers(conn: Connection[Any]) -> list[WorkerHeartbeat]:
 
 def is_any_worker_alive(conn: Connection[Any]) -> bool:
     """Return whether any worker has a recent heartbeat. This also works when bound to a tenant."""
-    return bool(fetch_value(conn, _SQL.is_any_worker_alive, {"silence": WORKER_HEARTBEAT_TIMEOUT}))
+    return bool(fetch_value(conn, _SQL.is_any_worker_alive))
 
 
 def oldest_outbox_event_age(conn: Connection[Any]) -> float | None:

@@ -59,15 +59,13 @@ SELECT id, name, endpoint_sealed
 -- name: list_waiting_payload_key_ids
 -- A sample of the waiting deliveries is enough, because a missing key blocks every payload that it sealed.
 SELECT DISTINCT p.key_id
-  FROM (SELECT event_id FROM webhook_deliveries
-         WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL
-         LIMIT %(maximum)s) d
+  FROM (SELECT event_id FROM webhook_deliveries d WHERE {is_waiting} LIMIT %(maximum)s) d
   JOIN webhook_payloads p ON p.event_id = d.event_id
  ORDER BY 1;
 
 -- name: is_any_worker_alive
-SELECT EXISTS (SELECT FROM webhook_workers
-                WHERE state <> 'stopped' AND beat_at > fencepost_now() - %(silence)s::interval);
+SELECT EXISTS (SELECT FROM webhook_workers w
+                WHERE {is_worker_alive});
 
 -- name: can_see_all_transactions
 SELECT pg_has_role('pg_read_all_stats', 'USAGE');

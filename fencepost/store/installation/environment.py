@@ -18,7 +18,6 @@ from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("installation/environment.sql")
 
-IS_ENVIRONMENT_ACCEPTED_SQL: Final = _SQL.is_environment_accepted
 ENVIRONMENT_MISMATCH_ADVICE: Final = (
     "if this is the same installation, run: fencepost environment confirm;"
     " if it is a copy: fencepost environment detach"

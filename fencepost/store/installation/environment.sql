@@ -1,11 +1,5 @@
 -- Which environments (values of FENCEPOST_ENVIRONMENT) may send from this database.
 
--- name: is_environment_accepted
--- Whether the database accepts the worker's environment.
--- Every statement that claims work checks this, because a restore can replace the database under a running worker.
-(%(environment)s::text IS NULL
- OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
-
 -- name: record_environment_if_accepted
 SELECT webhook_join_environment(%(name)s)
 

@@ -8,7 +8,6 @@ from typing import Any, Final, LiteralString, NamedTuple
 from psycopg import Connection, errors, sql
 
 from fencepost.errors import ConflictError
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import SchemaObject
@@ -35,12 +34,7 @@ class UnsentAndWorkerCounts(NamedTuple):
 
 def count_unsent_and_workers(conn: Connection[Any]) -> UnsentAndWorkerCounts:
     """Count the undelivered events and deliveries, and the running workers."""
-    return fetch_all(
-        conn,
-        UnsentAndWorkerCounts,
-        _SQL.count_unsent_and_workers,
-        {"silence": WORKER_HEARTBEAT_TIMEOUT},
-    )[0]
+    return fetch_all(conn, UnsentAndWorkerCounts, _SQL.count_unsent_and_workers)[0]
 
 
 def list_sources(conn: Connection[Any]) -> list[tuple[str, bool]]:

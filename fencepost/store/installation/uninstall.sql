@@ -3,12 +3,12 @@
 -- name: count_unsent_and_workers
 SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
        count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS waiting_deliveries,
-       count(*) FILTER (WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL) AS dead_letters,
+       count(*) FILTER (WHERE {is_undiscarded_dead_letter}) AS dead_letters,
        (SELECT count(*) FROM webhook_source_refusals WHERE state <> 'discarded') AS refused_rows,
        (SELECT count(*) FROM webhook_workers w
-         WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s) AS workers
+         WHERE {is_worker_alive}) AS workers
   FROM webhook_deliveries d
- WHERE (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL) OR d.worker_id IS NOT NULL OR d.dead_at IS NOT NULL
+ WHERE ({is_waiting}) OR d.worker_id IS NOT NULL OR d.dead_at IS NOT NULL
 
 -- name: lock_tables_against_writes
 LOCK TABLE webhook_events, webhook_deliveries, webhook_source_refusals IN SHARE MODE

@@ -33,7 +33,7 @@ SELECT current_setting('server_encoding')
 -- name: find_rows_to_erase
 -- Text is compared as bytes, since the source's encoding may lack a character. An event's id may be derived from its
 -- row, and then only its millisecond is known. An oversized row is deleted with its refusal.
-SELECT o.id, CASE WHEN NOT {is_waiting} THEN date_part('epoch', o.relayed_at) END
+SELECT o.id, CASE WHEN NOT {is_unrelayed} THEN date_part('epoch', o.relayed_at) END
   FROM {table} o
  WHERE o.id > %(after)s::bigint AND (o.id <= %(last)s::bigint OR %(last)s::bigint IS NULL)
    AND o.relayed_at IS DISTINCT FROM 'infinity'

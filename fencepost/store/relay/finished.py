@@ -37,9 +37,7 @@ def erase_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
 def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | None) -> None:
     """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
     if rows:
-        outbox.run_statement(
-            _expand(_SQL.mark_relayed), at=at or "infinity", **_row_id_params(rows)
-        )
+        outbox.run_statement(_SQL.mark_relayed, at=at or "infinity", **_row_id_params(rows))
 
 
 def read_rows(
@@ -76,13 +74,9 @@ def read_rows_relayed_before(
 ) -> OutboxReadResult:
     """Read the first kept rows that were relayed before ``before``, in a bounded scan."""
     scan = {"after": after, "max_scanned": _MAX_SCANNED_ROWS}
-    kept = outbox.run_statement(
-        _expand(_SQL.list_kept_rows), before=before, limit=MAX_BATCH_ROWS, **scan
-    )
+    kept = outbox.run_statement(_SQL.list_kept_rows, before=before, limit=MAX_BATCH_ROWS, **scan)
     expired = {id_: relayed_at for id_, relayed_at in kept if relayed_at is not None}
-    read = outbox.read_batch(
-        _expand(_SQL.expired_rows_query), read_params, ids=array_literal(expired)
-    )
+    read = outbox.read_batch(_SQL.expired_rows_query, read_params, ids=array_literal(expired))
     scanned_to = None if len(kept) == MAX_BATCH_ROWS else find_scan_end(outbox, **scan)
     rows = [replace(row, relayed_at=expired[row.id]) for row in read.rows]
     return replace(read, rows=rows, scanned_to=scanned_to)
@@ -104,16 +98,10 @@ def find_scan_end(outbox: SourceOutboxTable, *, after: int, max_scanned: int) ->
 
 def _delete(outbox: SourceOutboxTable, statement: LiteralString, rows: Sequence[Row]) -> None:
     try:
-        outbox.run_statement(_expand(statement), **_row_id_params(rows))
+        outbox.run_statement(statement, **_row_id_params(rows))
     except psycopg.Error:
         outbox.rows_changed["DELETE"] += len(rows)  # the source's statistics may count them
         raise
-
-
-def _expand(statement: LiteralString) -> LiteralString:
-    return statement.replace("{is_relayed_and_kept}", _SQL.is_relayed_and_kept).replace(
-        "{is_unchanged}", _SQL.is_unchanged
-    )
 
 
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:

@@ -54,5 +54,4 @@ def list_relayed_schemas(conn: Connection[Any], source_id: UUID) -> list[str]:
 
 
 def _fetch(run: RunStatement, statement: str, **params: object) -> list[dict[str, Any]]:
-    query = statement.replace("{table_and_partitions_cte}", _SQL.table_and_partitions_cte)
-    return [row for (row,) in run(f"SELECT to_json(found) FROM ({query}) found", **params)]
+    return [row for (row,) in run(f"SELECT to_json(found) FROM ({statement}) found", **params)]

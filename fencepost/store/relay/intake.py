@@ -23,7 +23,6 @@ from fencepost.relay.rows import (
     tenant_if_valid,
 )
 from fencepost.store.encodings import python_codec_for
-from fencepost.store.installation import environment as environments
 from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import (
     encode_bigint_array,
@@ -38,10 +37,6 @@ from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 from fencepost.traces import Trace
 
 _SQL: Final = load_named_statements("relay/intake.sql")
-_OWNER_NODE_FACTS_SQL: Final = _SQL.read_owner_node_facts.format(
-    is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL, find_taken_ids=_SQL.find_taken_ids
-)
-_PUBLISH_SQL: Final = _SQL.publish_batch.format(server=_SQL.server_run_id)
 _MAX_EVENT_TYPE_LENGTH: Final = 128
 
 
@@ -90,7 +85,7 @@ def read_facts_from_owner_node(
         "environment": environment,
     }
     asked_at = clock()  # a later time would discard rows from just after a tenant's creation
-    results = fetch_all_with_raw_cursor(conn, _OWNER_NODE_FACTS_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _SQL.read_owner_node_facts, params, tuple_row)
     if not results:
         raise SourceLeaseLostError
     (
@@ -169,7 +164,7 @@ def node_accepts_source_lease(conn: Connection[Any], lease: SourceLease) -> bool
     return bool(
         fetch_value(
             conn,
-            _SQL.node_accepts_source_lease.format(server=_SQL.server_run_id),
+            _SQL.node_accepts_source_lease,
             lease.fencing_sql_params,
         )
     )
@@ -183,7 +178,7 @@ def store_fencing_token_on_node(conn: Connection[Any], lease: SourceLease) -> No
     source_state = fetch_one(
         conn,
         NodeRecordOfSource,
-        _SQL.store_fencing_token_on_node.format(server=_SQL.server_run_id),
+        _SQL.store_fencing_token_on_node,
         lease.fencing_sql_params,
     )
     if source_state is None:
@@ -244,7 +239,7 @@ def publish_rows(
             each.trace.as_lines() if each.trace else None for each in batch
         ),
     }
-    results = fetch_all_with_raw_cursor(conn, _PUBLISH_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _SQL.publish_batch, params, tuple_row)
     if not results:
         return None
     return NodeCommitResult(results[0][0], dict(_skipped_rows(batch, results, producer)))

@@ -21,7 +21,7 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress IS TRU
   FROM webhook_sources s CROSS JOIN webhook_publish_settings p
  WHERE s.id = %(source_id)s
    AND s.fencing_token = %(fencing_token)s                     -- guard: the lease was lost
-   AND {is_our_environment}                                    -- guard: a restore has put a copy under the worker
+   AND {is_environment_accepted}                                    -- guard: a restore has put a copy under the worker
 
 -- name: find_taken_ids
 -- The ids that an event or a refused row has, or from which its id may be derived: see fencepost/relay/identity.py.
@@ -67,7 +67,7 @@ SELECT k.event_id, k.mac, (SELECT e.only_subscription_id FROM webhook_events e W
 concat(date_part('epoch', pg_postmaster_start_time()), ' ', 'webhook_events'::regclass::oid)
 
 -- name: node_accepts_source_lease
-SELECT m.fencing_token = %(fencing_token)s AND m.server = {server} FROM webhook_source_marks m
+SELECT m.fencing_token = %(fencing_token)s AND m.server = {server_run_id} FROM webhook_source_marks m
  WHERE m.source_id = %(source_id)s
 
 -- name: store_fencing_token_on_node
@@ -78,7 +78,7 @@ INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(sourc
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
  WHERE m.source_id = excluded.source_id
    AND m.fencing_token <= excluded.fencing_token               -- guard: a later holder was here
-RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.relayed_at
+RETURNING {server_run_id} AS server, m.server IS NOT DISTINCT FROM {server_run_id} AS is_intact, m.relayed_at
 
 -- name: let_node_accept_events
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
@@ -92,7 +92,7 @@ WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s
        AND m.fencing_token = %(fencing_token)s                 -- guard: a later holder was here
-       AND m.server = {server}                                 -- guard: older rows may have to be relayed again first
+       AND m.server = {server_run_id}                          -- guard: older rows may have to be relayed again first
     RETURNING m.relayed_at, CASE WHEN %(is_owner)s THEN set_config('lock_timeout', '250ms', true) END
 ),
 -- A row that was committed late keeps the time of its insert if a discard of unsent events covers that.

@@ -183,13 +183,9 @@ class SourceOutboxTable:
         """Read the oldest waiting rows of these tenants, or of all others, for about a second."""
         skips_rows = keeps_rows or tenants or read_params.held
         read = self.read_batch(
-            (
-                _SQL.waiting_rows_of_tenants_query if skips_rows else _SQL.all_waiting_rows_query
-            ).replace("{scan_start_id}", _SQL.scan_start_id),
+            _SQL.waiting_rows_of_tenants_query if skips_rows else _SQL.all_waiting_rows_query,
             read_params,
-            _SQL.newest_and_last_scanned_ids.replace("{scan_start_id}", _SQL.scan_start_id)
-            if skips_rows
-            else "NULL",
+            _SQL.newest_and_last_scanned_ids if skips_rows else "NULL",
             tenants=list(tenants),
             are_included=are_included,
             max_scanned=self._max_scanned,
@@ -262,9 +258,7 @@ class SourceOutboxTable:
         """Read as many of the rows that a statement selects as fit in a batch."""
         began = self._clock()
         results = self.run_statement(
-            _SQL.read_batch.replace("{rows_query}", rows_sql).replace(
-                "{newest_and_last_scanned_ids}", extent_sql
-            ),
+            _SQL.read_batch.replace("{rows_query}", rows_sql).replace("{extent}", extent_sql),
             held=list(read_params.held),
             limit=MAX_BATCH_ROWS,
             max_bytes=MAX_RELAY_BATCH_BYTES,
@@ -358,10 +352,6 @@ class SourceOutboxTable:
 def _expand(statement: str) -> str:
     """Return a statement as it is sent, without its layout: psycopg caches only short queries."""
     query = f"{_SQL.configure_transaction}\n{statement}".replace("{checksum}", _SQL.row_checksum)
-    query = query.replace("{encrypted_size}", _SQL.encrypted_size)
-    query = query.replace("{is_waiting}", _SQL.is_waiting).replace(
-        "{has_valid_published_at}", _SQL.has_valid_published_at
-    )
     return " ".join(line.partition("-- ")[0].strip() for line in query.splitlines())
 
 

@@ -45,7 +45,7 @@ SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchrono
 -- Text is returned as bytes in the server's encoding, because one value that cannot be converted would fail the batch.
 -- A trace is cut off beyond any usable length, so that it cannot make its row too large.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
-       CASE WHEN coalesce(r.place, 1) = 1 THEN {newest_and_last_scanned_ids} END,
+       CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END,
        (SELECT pg_relation_filenode('{table}')),
        r.id::bigint, r.event_id, date_part('epoch', r.published_at), {has_valid_published_at}, r.size,
        CASE WHEN r.fits THEN {checksum} END, r.subscription,
@@ -89,22 +89,18 @@ greatest(octet_length(encrypted),
 hashtextextended(concat(ROW(id, event_id, event_type, tenant, content_type, idempotency_key, refs, subscription),
                         payload, '/', binary_payload, '/', encrypted) COLLATE "C", 0)
 
--- name: is_waiting
--- Some models write a zero time instead of NULL, such as Go's year 1.
-(relayed_at IS NULL OR relayed_at < '2000-01-01')
-
 -- name: has_valid_published_at
 -- Whether published_at is a known moment: not NULL, a zero time, or without a zone. COALESCE resolves a domain.
 (pg_typeof(coalesce(published_at, NULL)) = 'timestamptz'::regtype AND published_at > '1970-01-02') IS TRUE
 
 -- name: all_waiting_rows_query
 -- Quicker to plan than waiting_rows_of_tenants_query, for a read that has few rows to skip.
-SELECT * FROM {table} o WHERE o.id > {scan_start_id} AND {is_waiting} ORDER BY o.id LIMIT %(limit)s
+SELECT * FROM {table} o WHERE o.id > {scan_start_id} AND {is_unrelayed} ORDER BY o.id LIMIT %(limit)s
 
 -- name: waiting_rows_of_tenants_query
 -- The oldest outbox rows of some tenants that have not been relayed, among the next max_scanned rows.
 SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {scan_start_id} ORDER BY o.id LIMIT %(max_scanned)s) o
- WHERE {is_waiting}
+ WHERE {is_unrelayed}
    AND (coalesce(o.tenant, '') = ANY (%(tenants)s::text[])) = %(are_included)s -- guard: another track has the tenant's older rows
    AND (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE         -- guard: rows that wait for their node would fill the batches
  ORDER BY o.id LIMIT %(limit)s
@@ -131,7 +127,7 @@ SELECT convert_to(o.tenant, %(encoding)s), count(*), sum(o.size)::bigint
   FROM (SELECT coalesce(tenant::text, '') AS tenant, relayed_at,
                coalesce(octet_length(payload), octet_length(binary_payload), {encrypted_size}, 0) AS size
           FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT 200000) o
- WHERE {is_waiting} AND octet_length(o.tenant) <= 1000 AND o.tenant <> ALL (%(without)s::text[])
+ WHERE {is_unrelayed} AND octet_length(o.tenant) <= 1000 AND o.tenant <> ALL (%(without)s::text[])
  GROUP BY o.tenant
  ORDER BY 2 DESC LIMIT %(limit)s
 
@@ -149,12 +145,12 @@ SELECT concat_ws(' ', date_part('epoch', pg_postmaster_start_time()), c.oid, pg_
 SELECT count(*), ((SELECT max(id) FROM {table}) - min(o.id) + 1)::bigint,
        CASE WHEN bool_and({has_valid_published_at}) THEN date_part('epoch', min(o.published_at)) END,
        date_part('epoch', clock_timestamp())
-  FROM (SELECT id, published_at FROM {table} WHERE id >= %(first)s::bigint AND {is_waiting}
+  FROM (SELECT id, published_at FROM {table} WHERE id >= %(first)s::bigint AND {is_unrelayed}
          ORDER BY id LIMIT %(limit)s) o
 
 -- name: count_unsent
 -- The bounds are ages, since the source's clock may differ from ours.
 SELECT count(*) FROM {table}
- WHERE {is_waiting} AND event_type LIKE ANY (%(patterns)s::text[]) AND event_type NOT LIKE 'fencepost.%%'
+ WHERE {is_unrelayed} AND event_type LIKE ANY (%(patterns)s::text[]) AND NOT {is_own_type(event_type)}
    AND CASE WHEN {has_valid_published_at} THEN published_at ELSE now() END >= now() - make_interval(secs => %(oldest)s)
    AND CASE WHEN {has_valid_published_at} THEN published_at ELSE now() END < now() - make_interval(secs => %(newest)s)

@@ -20,9 +20,6 @@ from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 from fencepost.store.relay.visits import visit_sources
 
 _SQL: Final = load_named_statements("relay/readers.sql")
-_LIST_NAMES: Final = _SQL.list_relay_application_names.replace(
-    "{may_delete}", _SQL.login_may_delete_rows
-)
 _LINGERING_LOOKS: Final = 50  # half a second, in which an idle relay polls twice
 _CHECK_SECONDS: Final = 5.0
 _TAKEN: Final = (
@@ -49,7 +46,9 @@ def look(outbox: SourceOutboxTable, *, lingers: bool) -> Sighting:
     Lingering on that connection makes the others use another.
     """
     try:
-        names = outbox.run_statement(_LIST_NAMES, looks=_LINGERING_LOOKS if lingers else 1)
+        names = outbox.run_statement(
+            _SQL.list_relay_application_names, looks=_LINGERING_LOOKS if lingers else 1
+        )
     except psycopg.errors.InsufficientPrivilege:  # a hardened server, where statistics must do
         names = []
     ((table, run, now, deleted, updated),) = outbox.run_statement(
@@ -90,9 +89,7 @@ def refuse_second_readers(
     """
     if not specs:
         return
-    rows = conn.execute(
-        _SQL.list_reader_ids.format(reader=_SQL.reader_id), {"names": list(replaced)}
-    )
+    rows = conn.execute(_SQL.list_reader_ids, {"names": list(replaced)})
     ours = {reader for (reader,) in rows}
     results = visit_sources(
         specs, lambda _, outbox: _has_other_reader(outbox, ours), seconds=_CHECK_SECONDS
@@ -113,9 +110,8 @@ def _has_other_reader(outbox: SourceOutboxTable, ours: Collection[int]) -> bool:
 
 def read_standing(conn: Connection[Any], lease: SourceLease, table: int) -> tuple[int, int | None]:
     """Return a badge's ``reader``, and its stored ``since``. Raises SourceLeaseLostError."""
-    statement = _SQL.read_reader_seniority.format(reader=_SQL.reader_id)
     params = lease.fencing_sql_params | {"table": table, "lapse": SENIORITY_SECONDS}
-    row = conn.execute(statement, params).fetchone()
+    row = conn.execute(_SQL.read_reader_seniority, params).fetchone()
     if row is None:
         raise SourceLeaseLostError
     return row[0], row[1]

@@ -11,7 +11,7 @@ SELECT DISTINCT a.application_name
  CROSS JOIN LATERAL pg_stat_get_activity(nullif(t.n, t.n)) a
  WHERE starts_with(a.application_name, 'fencepost relay')
    AND a.datid = (SELECT oid FROM pg_database WHERE datname = current_database())
-   AND {may_delete}                                                     -- guard: any login can choose its name
+   AND {login_may_delete_rows}                                          -- guard: any login can choose its name
 
 -- name: login_may_delete_rows
 (has_table_privilege(a.usesysid, '{table}'::regclass, 'DELETE')
@@ -44,12 +44,12 @@ SELECT set_config('application_name', %(name)s, false)
     (SELECT oid FROM pg_database WHERE datname = current_database())), 'UTF8')), 'hex'), 12))::bit(48)::bigint
 
 -- name: list_reader_ids
-SELECT {reader} FROM webhook_sources s WHERE s.name = ANY (%(names)s::text[])
+SELECT {reader_id} FROM webhook_sources s WHERE s.name = ANY (%(names)s::text[])
 
 -- name: read_reader_seniority
-SELECT {reader} AS reader,
+SELECT {reader_id} AS reader,
        CASE WHEN (s.read_at < fencepost_now() - make_interval(secs => %(lapse)s)) IS NOT TRUE
-                 AND s.reader = concat_ws(' ', {reader}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
+                 AND s.reader = concat_ws(' ', {reader_id}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
             THEN s.reader_since END AS since
   FROM webhook_sources s
  WHERE s.id = %(source_id)s

@@ -216,8 +216,7 @@ def _retry_or_discard_rows(
     conn: Connection[Any], source: Source, selection: RefusedRowSelection, verb: str, actor: str
 ) -> int:
     require_transaction(conn)
-    template = _SQL.retry_refused_rows if verb == "retry" else _SQL.discard_refused_rows
-    statement = template.format(is_selected_open_refusal=_SQL.is_selected_open_refusal)
+    statement = _SQL.retry_refused_rows if verb == "retry" else _SQL.discard_refused_rows
     count = conn.execute(statement, {"source_id": source.id, **asdict(selection)}).rowcount
     if selection.ids is not None and count < len(set(selection.ids)):
         raise NotFoundError(f"Source {source.name} has no such refused row; nothing was changed.")

@@ -17,15 +17,11 @@ from fencepost.errors import ConflictError, NotFoundError
 from fencepost.relay.cursor import Checkpoint
 from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.history.audit import require_transaction, write_audit_entry
-from fencepost.store.installation import environment
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import encode_text_array, load_named_statements
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_named_statements("relay/sources.sql")
-_TAKE_LEASE_SQL: Final = _SQL.take_source_leases.format(
-    is_our_environment=environment.IS_ENVIRONMENT_ACCEPTED_SQL
-)
 
 
 def list_sources(conn: Connection[Any]) -> Sequence[Source]:
@@ -88,8 +84,7 @@ def update_source(
 ) -> Source:
     """Replace a source's settings."""
     require_transaction(conn)
-    statement = _SQL.update_source.format(end_lease_assignments=_SQL.end_lease_assignments)
-    conn.execute(statement, _source_column_values(keyring, source.id, spec))
+    conn.execute(_SQL.update_source, _source_column_values(keyring, source.id, spec))
     return _audit_and_return_source(conn, "update", spec, actor)
 
 
@@ -135,8 +130,7 @@ def set_source_paused(conn: Connection[Any], name: str, *, is_paused: bool, acto
     """Pause or resume a source. Resuming a failing source makes the workers try it again."""
     require_transaction(conn)
     source = get_source(conn, name)
-    statement = _SQL.set_source_paused.format(end_lease_assignments=_SQL.end_lease_assignments)
-    if conn.execute(statement, {"id": source.id, "is_paused": is_paused}).rowcount:
+    if conn.execute(_SQL.set_source_paused, {"id": source.id, "is_paused": is_paused}).rowcount:
         verb = "pause" if is_paused else "resume"
         audit_source_action(conn, actor, verb, source)
     return get_source(conn, name)
@@ -226,7 +220,7 @@ def take_source_leases(
         "passed_over": list(passed_over),
         "limit": limit,
     }
-    return fetch_all(conn, SourceLease, _TAKE_LEASE_SQL, params)
+    return fetch_all(conn, SourceLease, _SQL.take_source_leases, params)
 
 
 def renew_source_leases(

@@ -59,7 +59,7 @@ WITH free AS MATERIALIZED (
      WHERE s.id <> ALL (%(passed_over)s::uuid[])
        AND s.paused_at IS NULL                                          -- guard: it is paused
        AND (s.lease_expires_at > fencepost_now()) IS NOT TRUE           -- guard: another worker relays it
-       AND {is_our_environment}                                         -- guard: a copy would take the original's rows
+       AND {is_environment_accepted}                                    -- guard: a copy would take the original's rows
      ORDER BY s.name LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE webhook_sources s

@@ -17,7 +17,6 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import glob_to_sql_like
 from fencepost.models import Replay, Subscription
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.health.account_conditions import passed_by_fragments
 from fencepost.store.history.audit import require_transaction, validate_action_reason
 from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_named_statements
@@ -25,17 +24,20 @@ from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
 from fencepost.store.sending.bulk_batches import ReplayPartCursor
 
-_SQL = load_named_statements("sending/backfills.sql")
+_PASSED_BY_SQL = load_named_statements(
+    "health/accounts.sql", patterns_while_off="%(drafted_patterns)s::text[]"
+)
+_SQL = load_named_statements(
+    "sending/backfills.sql",
+    off_periods_join=_PASSED_BY_SQL.off_periods_join,
+    was_meant_for_subscription=_PASSED_BY_SQL.was_meant_for_subscription,
+    can_be_sent_now=_PASSED_BY_SQL.can_be_sent_now,
+)
 _REPLAY_SQL = load_named_statements("sending/replays.sql")
-_DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
 
 BACKFILL_EVENTS_PER_BATCH: Final = 1000
 """How many events one batch of a backfill scans for missing deliveries."""
 _PASSED_BY_FILTER_KEY: Final = "passed_by"
-_IS_MISDATED: Final = _SQL.is_event_misdated.format(
-    misdated_events_query=_SQL.misdated_events_query
-)
-_PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
 
 
 def draft_backfill(
@@ -105,8 +107,8 @@ def _store_backfill_draft(
         "actor": actor,
     }
     events = {
-        "wanted_events_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
-        "wanted_misdated_query": _wanted_events_sql(stored_filter, _IS_MISDATED),
+        "wanted_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
+        "wanted_misdated_query": _wanted_events_sql(stored_filter, _SQL.is_event_misdated),
     }
     return bulk.store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, **events)
 
@@ -117,7 +119,7 @@ def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) ->
         if _PASSED_BY_FILTER_KEY in stored_filter
         else _SQL.wanted_events_query
     )
-    return sql.SQL(query).format(range_condition=sql.SQL(id_range), **_PASSED_BY_FRAGMENTS)
+    return sql.SQL(query).format(range_condition=sql.SQL(id_range))
 
 
 def _backfill_sql_params(
@@ -140,8 +142,7 @@ def run_backfill_batch(
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.run_backfill_batch}\n{_REPLAY_SQL.update_replay_progress}").format(
         range_condition=sql.SQL(_SQL.backfill_range_condition),
-        misdated_events_query=sql.SQL(_SQL.misdated_events_query),
-        wanted_events_query=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.no_condition),
+        wanted_query=_wanted_events_sql(replay.filter, _SQL.no_condition),
         columns=bulk.action_columns_sql(Replay, "r"),
     )
     params: dict[str, object] = {

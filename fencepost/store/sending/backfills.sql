@@ -48,7 +48,7 @@ WITH
 -- Use EXCEPT instead of a join: the statistics show no deliveries for a new subscription,
 -- so a join would become a quadratic nested loop.
 missed AS (
-    {wanted_events_query}
+    {wanted_query}
     UNION ALL
     {wanted_misdated_query}
     EXCEPT
@@ -136,7 +136,7 @@ looked AS MATERIALIZED (
 ),
 picked AS MATERIALIZED (
     SELECT l.* FROM (SELECT * FROM looked WHERE is_missing ORDER BY place) l
-     CROSS JOIN LATERAL ({wanted_events_query} AND e.id = l.id OFFSET 0) m
+     CROSS JOIN LATERAL ({wanted_query} AND e.id = l.id OFFSET 0) m
      WHERE (SELECT true FROM webhook_payloads p WHERE p.event_id = l.id)
      ORDER BY l.place
      LIMIT %(limit)s

@@ -50,7 +50,7 @@ SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
            AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
            AND EXISTS (SELECT FROM unnest(%(patterns)s::text[]) AS p(pattern)
                         WHERE e.event_type LIKE p.pattern
-                          AND (e.event_type NOT LIKE 'fencepost.%%' OR p.pattern LIKE 'fencepost.%%'))
+                          AND (NOT {is_own_type(e.event_type)} OR {is_own_type(p.pattern)}))
          LIMIT %(limit)s) e
  CROSS JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = e.id OFFSET 0) p
  ORDER BY e.id DESC;

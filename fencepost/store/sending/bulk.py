@@ -110,7 +110,7 @@ def list_running_actions(
         kind,
         _SQL.list_running_actions,
         {"maximum": maximum},
-        is_paused_automatically=is_stuck,
+        is_stuck=is_stuck,
     )
 
 
@@ -464,12 +464,12 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
         params = {"tenant": tenant}
         conn.execute(
             sql.SQL(_SQL.expire_tenant_drafts).format(
-                table=action_table_identifier(kind), action_affects_tenant=covers
+                table=action_table_identifier(kind), affects_tenant=covers
             ),
             params,
         )
         for action in query_actions(
-            conn, kind, _SQL.find_unfinished_action_of_tenant, params, action_affects_tenant=covers
+            conn, kind, _SQL.find_unfinished_action_of_tenant, params, affects_tenant=covers
         ):
             raise ConflictError(
                 f"{action_kind_and_id(action)} is {action.state} and may include deliveries of"
@@ -481,7 +481,7 @@ def check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
     """Raise ConflictError if an action may include deliveries of a tenant that is being moved."""
     covers = _action_affects_tenant_sql(type(action), sql.Identifier("m", "tenant"))
     query = sql.SQL(_SQL.find_moving_tenant).format(
-        table=action_table_identifier(type(action)), action_affects_tenant=covers
+        table=action_table_identifier(type(action)), affects_tenant=covers
     )
     if tenant := fetch_value(conn, query, {"id": action.id}):
         tenant_label = f"tenant {tenant}" if action.tenant is None else "this account"

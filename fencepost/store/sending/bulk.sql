@@ -49,7 +49,7 @@ UPDATE {table}
 RETURNING {columns}
 
 -- name: list_running_actions
-SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_paused_automatically} ORDER BY id LIMIT %(maximum)s
+SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(maximum)s
 
 -- name: is_paused_automatically
 state = 'PAUSED' AND paused_reason IS NOT NULL
@@ -91,12 +91,12 @@ coalesce(r.filter -> 'sub' ? s.id::text, true)
 
 -- name: find_moving_tenant
 SELECT m.tenant FROM webhook_residents m JOIN {table} r ON r.id = %(id)s
- WHERE m.state IN ('arriving', 'leaving') AND {action_affects_tenant}
+ WHERE m.state IN ('arriving', 'leaving') AND {affects_tenant}
  LIMIT 1
 
 -- name: expire_tenant_drafts
 UPDATE {table} r SET expires_at = fencepost_now()
- WHERE r.state = 'DRAFT' AND r.expires_at > fencepost_now() AND {action_affects_tenant}
+ WHERE r.state = 'DRAFT' AND r.expires_at > fencepost_now() AND {affects_tenant}
 
 -- name: find_unfinished_action_of_tenant
-SELECT {columns} FROM {table} r WHERE r.state IN ('RUNNING', 'PAUSED') AND {action_affects_tenant} ORDER BY r.id LIMIT 1
+SELECT {columns} FROM {table} r WHERE r.state IN ('RUNNING', 'PAUSED') AND {affects_tenant} ORDER BY r.id LIMIT 1

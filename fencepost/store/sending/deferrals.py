@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from functools import cache
-from typing import Any, Final, LiteralString, NamedTuple
+from typing import Any, LiteralString, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
@@ -25,7 +24,6 @@ from fencepost.store.sending.refused_rows import record_database_refusals, write
 
 _SQL = load_named_statements("sending/deferrals.sql")
 
-IS_DEFERRED_SQL: Final = _SQL.is_deferred
 DELIVERIES_PER_BATCH = 1000
 
 
@@ -73,9 +71,7 @@ def count_down(conn: Connection[Any]) -> int:
 def list_to_probe(conn: Connection[Any]) -> list[DownEndpoint]:
     """Return a batch of the endpoints that need a probe. Needs the incidents' lock."""
     params = {"interval": PROBE_INTERVAL, "batch": DELIVERIES_PER_BATCH}
-    return [
-        DownEndpoint(*row) for row in conn.execute(_expand(_SQL.list_endpoints_to_probe), params)
-    ]
+    return [DownEndpoint(*row) for row in conn.execute(_SQL.list_endpoints_to_probe, params)]
 
 
 def defer_backlogs(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> bool:
@@ -97,7 +93,7 @@ def start_probes(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> No
     """End the deferral of one due delivery of each of these endpoints."""
     params = {"subs": encode_uuid_array(each.subscription_id for each in endpoints)}
     groups = defaultdict(list)
-    for sub, event_type, is_tried in conn.execute(_expand(_SQL.list_probe_groups), params):
+    for sub, event_type, is_tried in conn.execute(_SQL.list_probe_groups, params):
         groups[sub].append(ProbeGroup(event_type, is_tried))
     histories = {
         each.subscription_id: [ProbeGroup(*group) for group in each.history] for each in endpoints
@@ -138,26 +134,16 @@ def wait_for_attempts(conn: Connection[Any]) -> None:
 
 
 def _list_ids(conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]) -> list[UUID]:
-    return fetch_column(conn, _expand(query), {**params, "batch": DELIVERIES_PER_BATCH})
+    return fetch_column(conn, query, {**params, "batch": DELIVERIES_PER_BATCH})
 
 
 def _review(conn: Connection[Any], ids: Sequence[UUID], *, are_probes: bool = False) -> int:
     def write_batch(batch: Sequence[UUID]) -> list[UUID]:
         params = {"ids": encode_uuid_array(batch), "are_probes": are_probes}
-        return fetch_column(conn, _expand(_SQL.review_deferrals), params)
+        return fetch_column(conn, _SQL.review_deferrals, params)
 
     if not ids:
         return 0
     changed, refused = write_batch_bisecting(conn, ids, write_batch)
     record_database_refusals(conn, "claim", dict(refused))
     return len(changed)
-
-
-@cache
-def _expand(statement: LiteralString) -> LiteralString:
-    return statement.format(
-        is_deferred=IS_DEFERRED_SQL,
-        clock_stopped_at_query=_SQL.clock_stopped_at_query,
-        early_retry_time_query=_SQL.early_retry_time_query,
-        due_in_probe_group_query=_SQL.due_in_probe_group_query.format(is_deferred=IS_DEFERRED_SQL),
-    )

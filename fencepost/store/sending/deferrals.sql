@@ -1,10 +1,6 @@
 -- Deferring a delivery moves its due time far ahead, so that claims skip it.
 -- See "Deferrals" in docs/reference/architecture.md, and the columns in migrations/schema/deliveries.sql.
 
--- name: is_deferred
--- The predicate of the index webhook_deliveries_deferred.
-d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
-
 -- name: review_deferrals
 -- Defers each of these deliveries, or ends its deferral, as holds and its endpoint now require.
 -- Probes ignore their endpoint's state.
@@ -86,7 +82,7 @@ SELECT id FROM moved
 SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
              (SELECT i.last_failure_at FROM webhook_incidents i
                WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.down_since IS NULL),
-             (SELECT n.paused_at FROM webhook_tenants n WHERE n.id = s.tenant AND n.paused_reason IS NOT NULL),
+             (SELECT n.paused_at FROM webhook_tenants n WHERE n.id = s.tenant AND {is_tenant_paused}),
              (SELECT min(h.started_at) FROM webhook_sending_holds h
                WHERE h.released_at IS NULL AND fencepost_is_held(l.event_type, fencepost_patterns(h.event_types))))
   FROM webhook_subscriptions s WHERE s.id = l.subscription_id
@@ -135,7 +131,7 @@ SELECT d.id
        SELECT d.id FROM webhook_deliveries d
         WHERE d.worker_id IS NULL AND d.subscription_id = s.id AND d.lane = l.lane
           AND d.next_attempt_at < (SELECT fencepost_now() + fencepost_deferral_limit('endpoint'))
-          AND fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
+          AND {is_type_on_hold(d.event_type)}
         ORDER BY d.next_attempt_at LIMIT %(batch)s) d
  LIMIT %(batch)s
 
@@ -144,7 +140,7 @@ SELECT d.id
 -- The skip scan takes one step for each subscription.
 -- During a hold the answer depends on the type, so it takes one for each type.
 WITH RECURSIVE
-t AS MATERIALIZED (SELECT fencepost_now() AS now, h.types, h.types <> '{{}}' AS has_hold
+t AS MATERIALIZED (SELECT fencepost_now() AS now, h.types, h.types <> '{}' AS has_hold
                      FROM webhook_held_types() AS h(types)),
 groups AS (
     SELECT '' AS reason, NULL::uuid AS sub, '' COLLATE "C" AS event_type
@@ -220,7 +216,7 @@ SELECT i.* FROM due i
                SELECT count(*) FROM webhook_deliveries d
                 WHERE d.worker_id IS NOT NULL AND d.deferred_for = 'endpoint'
                   AND (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = d.subscription_id))))
-          FROM webhook_workers w WHERE w.state = 'running' AND w.beat_at > (SELECT now FROM t) - %(interval)s)
+          FROM webhook_workers w WHERE w.state = 'running' AND {has_recent_heartbeat})
 
 -- name: count_down_endpoints
 -- An upper bound on the number of down endpoints.

@@ -92,7 +92,7 @@ def run_discard_batch(
         statement = unsent.BATCH_SQL
         conditions: sql.Composable = sql.SQL(unsent.MATCHES_SQL)
         params = UnsentScope.of(discard).sql_params
-        guard: sql.Composable = sql.SQL(_DELIVERY_HISTORY_SQL.no_condition)
+        guard: sql.Composable = sql.SQL(_SQL.no_condition)
     else:
         statement = _SQL.run_discard_batch
         conditions, params = filter_to_sql(bulk.delivery_filter_of(discard))

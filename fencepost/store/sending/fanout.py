@@ -20,7 +20,6 @@ from fencepost.events import is_test_event
 from fencepost.models import Lease
 from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
 from fencepost.store.history.events import RefsIndexUpdate, StoredRefs
-from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bytea_array,
@@ -31,21 +30,7 @@ from fencepost.store.queries import (
 )
 from fencepost.store.sending.leases import ClaimedDelivery, FreeWorkerCapacity, SealedPayload
 
-_SQL = load_named_statements("sending/fanout.sql")
-_CAN_FAN_OUT_EVENT_SQL: Final = _SQL.can_fan_out_event.format(tenant="o.tenant")
-_READY_ROWS_SQL_BY_OUTBOX: Final = {
-    "ready_outbox_rows": _SQL.ready_outbox_rows_query.format(
-        outbox="webhook_outbox",
-        can_fan_out_event=_SQL.can_fan_out_event.format(tenant="NULL::text"),
-    ),
-    "ready_tenant_outbox_rows": _SQL.ready_outbox_rows_query.format(
-        outbox="webhook_tenant_outbox", can_fan_out_event=_CAN_FAN_OUT_EVENT_SQL
-    ),
-}
-_POLL_OUTBOX_SQL = _SQL.poll_outbox.format(
-    embargoed_tenants_cte=_SQL.embargoed_tenants_cte, can_fan_out_event=_CAN_FAN_OUT_EVENT_SQL
-)
-_FAN_OUT_SQL = _SQL.fan_out.format(is_environment_accepted=IS_ENVIRONMENT_ACCEPTED_SQL)
+_SQL = load_named_statements("sending/fanout.sql", short_lock_timeout=SHORT_LOCK_TIMEOUT_SQL)
 
 MAX_BATCH_DELIVERIES_PER_TENANT: Final = 1000
 """The most deliveries of one tenant in a fan-out batch. New events wait for a batch to end."""
@@ -210,9 +195,7 @@ def has_ordered_global_subscription(conn: Connection[Any]) -> bool:
 
 def try_lock_fan_out(conn: Connection[Any]) -> bool:
     """Take the fan-out lock for this transaction. Return False if another worker holds it."""
-    row = conn.execute(
-        _SQL.try_lock_fan_out.format(short_lock_timeout=SHORT_LOCK_TIMEOUT_SQL)
-    ).fetchone()
+    row = conn.execute(_SQL.try_lock_fan_out).fetchone()
     return row is not None and bool(row[0])
 
 
@@ -232,13 +215,7 @@ def read_outbox(
 
 @cache
 def _outbox_rows_sql(query: LiteralString, *, lock: bool) -> LiteralString:
-    return query.format(
-        embargoed_tenants_cte=_SQL.embargoed_tenants_cte,
-        event_details_query=_SQL.event_details_query,
-        has_ordered_global_subscription=_SQL.has_ordered_global_subscription,
-        lock="FOR UPDATE OF o SKIP LOCKED" if lock else "",
-        **_READY_ROWS_SQL_BY_OUTBOX,
-    )
+    return query.replace("{lock}", "FOR UPDATE OF o SKIP LOCKED" if lock else "")
 
 
 def add_rows_of_next_tenants(
@@ -395,7 +372,7 @@ def fan_out(
         "conditions": encode_text_array(one.condition for one in filtered),
         **leasing.sql_params(len(rows)),
     }
-    results = fetch_all_with_raw_cursor(conn, _FAN_OUT_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _SQL.fan_out, params, tuple_row)
     return _parse_fan_out_result(rows, results, worker_id)
 
 
@@ -455,7 +432,7 @@ class OutboxPollResult:
 def poll_outbox(conn: Connection[Any]) -> OutboxPollResult:
     """Return whether events await fan-out, and the state of the producers' notifications."""
     with conn.cursor(row_factory=class_row(OutboxPollResult)) as cur:
-        return cast("OutboxPollResult", cur.execute(_POLL_OUTBOX_SQL).fetchone())
+        return cast("OutboxPollResult", cur.execute(_SQL.poll_outbox).fetchone())
 
 
 def ask_producers_to_notify(conn: Connection[Any], *, seconds: int) -> int:

@@ -22,7 +22,7 @@ SELECT setval('webhook_asleep_until', 0);
 -- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
 WITH {embargoed_tenants_cte}
 SELECT EXISTS (SELECT FROM webhook_outboxes o
-                WHERE o.id >= (SELECT first_id FROM held) AND {can_fan_out_event}) AS is_waiting,
+                WHERE o.id >= (SELECT first_id FROM held) AND {can_fan_out_event(o.tenant)}) AS is_waiting,
        (SELECT s.last_value > date_part('epoch', fencepost_now()) FROM webhook_asleep_until s) AS is_marked,
        pg_sequence_last_value('webhook_silent_commits') AS last_silent,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
@@ -53,17 +53,20 @@ held AS MATERIALIZED (
       FROM (SELECT webhook_held_tenants() OFFSET 0) AS h(tenants)
 )
 
--- name: can_fan_out_event
+-- name: can_fan_out_event(tenant)
 -- Whether an event is neither set aside after an error nor held for a configuration edit.
 -- Fencepost's own alerts are never held, since they may be reporting the hold.
 o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
 AND (NOT (SELECT tenants FROM held) && ARRAY[coalesce({tenant}, ''), '*']
      OR {tenant} IS NULL
-        AND (SELECT starts_with(a.event_type, 'fencepost.') FROM webhook_events a WHERE a.id = o.event_id))
+        AND (SELECT {is_own_type(a.event_type)} FROM webhook_events a WHERE a.id = o.event_id))
 
--- name: ready_outbox_rows_query
+-- name: ready_outbox_rows
 -- The outbox rows that are ready for fan-out. Statements that embed this add their own ORDER BY, LIMIT and lock.
-SELECT o.id, o.event_id, o.payload FROM {outbox} o WHERE {can_fan_out_event}
+SELECT o.id, o.event_id, o.payload FROM webhook_outbox o WHERE {can_fan_out_event(NULL::text)}
+
+-- name: ready_tenant_outbox_rows
+SELECT o.id, o.event_id, o.payload FROM webhook_tenant_outbox o WHERE {can_fan_out_event(o.tenant)}
 
 -- name: event_details_query
 -- Adds to each chosen row what the fan-out needs to know of its event.

@@ -108,5 +108,4 @@ def count_held(conn: Connection[Any], hold: Hold) -> HeldCount:
         "other_types": [glob for each in others for glob in each.event_types],
         "limit": _MAX_ROWS_READ,
     }
-    query = _SQL.count_held.format(is_deferred=deferrals.IS_DEFERRED_SQL)
-    return fetch_all(conn, HeldCount, query, params)[0]
+    return fetch_all(conn, HeldCount, _SQL.count_held, params)[0]

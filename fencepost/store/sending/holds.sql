@@ -47,7 +47,7 @@ waiting AS (
     (SELECT 'queue', d.event_id,
             CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END,
             d.is_ordered, d.subscription_id, d.position, d.id
-       FROM webhook_deliveries d WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+       FROM webhook_deliveries d WHERE {is_waiting}
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s)
     UNION ALL
     (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id),

@@ -24,7 +24,6 @@ from fencepost.deliveries import crashes
 from fencepost.deliveries.retry import RetryPolicy
 from fencepost.events import is_test_event
 from fencepost.models import Lease
-from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_float_array,
@@ -45,46 +44,22 @@ from fencepost.store.sending.refused_rows import (
 )
 from fencepost.subscriptions.options import SendingOptions
 
-_SQL = load_named_statements("sending/leases.sql")
-_IS_VISITABLE_SQL = _SQL.can_send_for_subscription.format(has_test=_SQL.has_test_in_joined_row)
-_LISTED_IDS = "%(listed_subscriptions)s::uuid[]"
-_SHORTLIST_SQL = {
-    "first_subscription": _SQL.next_shortlist_entry.format(
-        listed=_LISTED_IDS, after="%(cursor)s::uuid"
-    ),
-    "next_subscription": _SQL.next_shortlist_entry.format(
-        listed=_LISTED_IDS, after="v.subscription_id"
-    ),
-    "next_tenant": _SQL.next_shortlist_entry.format(
-        listed="%(listed_tenants)s::text[]", after="v.tenant"
-    ),
-}
+_SQL = load_named_statements(
+    "sending/leases.sql",
+    option_columns=", ".join(f"s.{each.name}" for each in fields(SendingOptions)),
+)
 _CLAIM_SQL = _SQL.claim_due_deliveries.format(
-    visit_ctes=_SQL.visit_ctes_without_tenants.format(**_SHORTLIST_SQL),
+    visit_ctes=_SQL.visit_ctes_without_tenants,
     allowance_ctes=_SQL.allowance_ctes_without_tenants,
     summary_ctes=_SQL.summary_ctes_without_tenants,
     force_key_lookup="",
-    can_send_for_subscription=_IS_VISITABLE_SQL,
-    is_environment_accepted=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
 _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due_deliveries.format(
-    visit_ctes=_SQL.visit_ctes_with_tenants.format(
-        is_waiting_tenant_delivery=_SQL.is_waiting_tenant_delivery,
-        tenant_due_index_condition=_SQL.tenant_due_index_condition,
-        can_send_for_subscription=_SQL.can_send_for_subscription.format(
-            has_test=_SQL.has_unfinished_test
-        ),
-        **_SHORTLIST_SQL,
-    ),
+    visit_ctes=_SQL.visit_ctes_with_tenants,
     allowance_ctes=_SQL.allowance_ctes_with_tenants,
     summary_ctes=_SQL.summary_ctes_with_tenants,
     # OFFSET 0 forces lookups by key. Otherwise each claim could hash-join all the subscriptions.
     force_key_lookup="OFFSET 0",
-    can_send_for_subscription=_IS_VISITABLE_SQL,
-    is_environment_accepted=IS_ENVIRONMENT_ACCEPTED_SQL,
-)
-_READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
-    option_columns=", ".join(f"s.{each.name}" for each in fields(SendingOptions))
 )
 
 SubscriptionOrTenantId = UUID | str
@@ -843,5 +818,5 @@ def read_endpoints_by_subscription(
 ) -> dict[UUID, SealedEndpoint]:
     """Read the endpoint configuration of these subscriptions, by subscription id."""
     with conn.cursor(row_factory=class_row(SealedEndpoint), binary=True) as cur:
-        cur.execute(_READ_ENDPOINTS_SQL, {"subscription_ids": encode_uuid_array(subscription_ids)})
+        cur.execute(_SQL.read_endpoints, {"subscription_ids": encode_uuid_array(subscription_ids)})
         return {row.id: row for row in cur.fetchall()}

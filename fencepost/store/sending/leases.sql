@@ -87,7 +87,7 @@ fenced AS (
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
 )
 SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS NULL AS is_locked,
-       fencepost_is_held(i.event_type, (SELECT webhook_held_types())) IS TRUE AS is_held
+       {is_type_on_hold(i.event_type)} IS TRUE AS is_held
   FROM checked i CROSS JOIN t
  WHERE i.is_ours OR i.is_locked;
 
@@ -144,8 +144,7 @@ expired AS MATERIALIZED (
        AND (d.id, d.fencing_token) NOT IN (SELECT * FROM unnest(%(kept_ids)s::uuid[], %(kept_tokens)s::bigint[]))
        AND (d.worker_id = %(worker_id)s
             OR d.worker_id <> ALL (ARRAY(SELECT w.worker_id FROM webhook_workers w
-                                          WHERE w.state <> 'stopped'
-                                            AND w.beat_at > (SELECT now FROM t) - %(silence)s)))
+                                          WHERE {is_worker_renewing_leases})))
        AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r
                          WHERE r.step = 'reap' AND r.retry_at > (SELECT now FROM t))
      ORDER BY d.subscription_id, d.id                  -- matches the index of leased rows
@@ -226,7 +225,7 @@ SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 -- name: is_any_waiting
 -- Far cheaper to start than a claim. The order keeps the plan on the index of waiting deliveries.
 SELECT true FROM webhook_deliveries d
- WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+ WHERE {is_waiting}
  ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT 1;
 
 -- name: claim_due_deliveries
@@ -269,7 +268,7 @@ visitable AS MATERIALIZED (
                     WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type)
                       AND d.subscription_id = v.subscription_id
                     ORDER BY d.next_attempt_at, d.id LIMIT 4) d) tests
-     WHERE (({can_send_for_subscription}) OR s.removed_at IS NOT NULL)
+     WHERE (({can_send_for_subscription({has_test_in_joined_row})}) OR s.removed_at IS NOT NULL)
        AND {is_environment_accepted}
        AND (%(listed_tenants)s::text[] IS NULL
             OR v.tenant = ANY (%(listed_tenants)s::text[])
@@ -302,12 +301,12 @@ open AS MATERIALIZED (
            SELECT CASE WHEN v.lane = 0 AND NOT v.is_ordered THEN v.due_at END AS due_at) live
       LEFT JOIN LATERAL (
            SELECT d.lane FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
+            WHERE {is_waiting} AND d.subscription_id = v.subscription_id
               AND d.lane >= 1    -- only the replayed (1) and suspect (2) lanes: do not scan the live lane (0)
             ORDER BY d.lane DESC, d.next_attempt_at DESC LIMIT 1) top ON true
       LEFT JOIN LATERAL (
            SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
+            WHERE {is_waiting} AND d.subscription_id = v.subscription_id
               AND d.lane = 1 AND NOT v.is_ordered AND top.lane >= 1 AND d.id NOT IN (SELECT id FROM refused)
             ORDER BY d.next_attempt_at LIMIT 1) replays ON true
       LEFT JOIN LATERAL (
@@ -367,7 +366,7 @@ suspects AS MATERIALIZED (
                      CROSS JOIN LATERAL (
                            SELECT d.ctid AS place, d.expiries
                              FROM webhook_deliveries d
-                            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                            WHERE {is_waiting}
                               AND d.subscription_id = o.subscription_id
                               AND d.lane = 2 AND d.next_attempt_at <= o.due_by
                               AND CASE WHEN fencepost_is_test(d.event_type) THEN d.id = ANY (o.test_ids)
@@ -402,7 +401,7 @@ due AS (
      CROSS JOIN LATERAL (
            SELECT ARRAY(
                   SELECT d.ctid AS place FROM webhook_deliveries d
-                   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
+                   WHERE {is_waiting} AND d.subscription_id = l.subscription_id
                      AND d.lane = 0 AND NOT l.is_ordered AND l.live_at IS NOT NULL
                      AND d.next_attempt_at BETWEEN l.live_at AND l.real_due_by AND NOT fencepost_is_test(d.event_type)
                      -- The tests of state and position share one CASE, so that statistics on
@@ -433,7 +432,7 @@ due AS (
                           (1, CASE WHEN l.has_replays THEN l.room ELSE 0 END)) AS part(lane, room)
             CROSS JOIN LATERAL (
                   SELECT d.ctid AS place FROM webhook_deliveries d
-                   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
+                   WHERE {is_waiting} AND d.subscription_id = l.subscription_id
                      AND d.lane = part.lane AND d.next_attempt_at <= l.real_due_by
                      AND NOT fencepost_is_test(d.event_type)
                      AND d.ctid <> ALL (ahead.places) AND d.id NOT IN (SELECT id FROM refused)
@@ -466,7 +465,7 @@ moved AS (
            moved_in = pg_current_xact_id(), updated_at = p.now
       FROM picked p
      WHERE d.ctid = p.place AND coalesce(d.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
-       AND (NOT fencepost_is_held(d.event_type, (SELECT webhook_held_types())) OR p.due_by = 'infinity')
+       AND (NOT {is_type_on_hold(d.event_type)} OR p.due_by = 'infinity')
     RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token,
               d.seq, d.attempt_count, d.budget_start,
               d.max_attempts, d.first_attempt_at, d.lane, d.expiries, p.n, p.k, p.tenant, p.due_by, p.now,
@@ -544,7 +543,7 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
                      JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
--- name: can_send_for_subscription
+-- name: can_send_for_subscription(has_test)
 -- Whether this worker may send for a subscription:
 -- it is active or has a test, and uses no option that needs a newer worker.
 (s.state = 'active' OR {has_test}) AND (s.needs_revision > %(revision)s) IS NOT TRUE
@@ -552,14 +551,18 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
 -- name: has_test_in_joined_row
 num_nonnulls(tests.ids, tests.due_at) > 0
 
--- name: has_unfinished_test
-(SELECT true FROM webhook_deliveries d
-  WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
-  ORDER BY d.next_attempt_at LIMIT 1) IS TRUE
-
--- name: next_shortlist_entry
+-- name: next_shortlist_entry(listed, after)
 -- The entry of a sorted shortlist that follows a subscription or tenant. Without a shortlist, none is skipped.
 CASE WHEN {listed} IS NULL THEN {after} ELSE ({listed})[width_bucket({after}, {listed}) + 1] END
+
+-- name: first_subscription
+{next_shortlist_entry(%(listed_subscriptions)s::uuid[], %(cursor)s::uuid)}
+
+-- name: next_subscription
+{next_shortlist_entry(%(listed_subscriptions)s::uuid[], v.subscription_id)}
+
+-- name: next_tenant
+{next_shortlist_entry(%(listed_tenants)s::text[], v.tenant)}
 
 -- name: visit_ctes_without_tenants
 -- Finds the subscriptions with waiting deliveries.
@@ -567,7 +570,7 @@ CASE WHEN {listed} IS NULL THEN {after} ELSE ({listed})[width_bucket({after}, {l
 visited AS (
     (SELECT 1 AS n, 0 AS k, NULL::text AS tenant, d.subscription_id, d.lane, d.next_attempt_at AS due_at
        FROM webhook_deliveries d
-      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > %(cursor)s
+      WHERE {is_waiting} AND d.subscription_id > %(cursor)s
         AND d.subscription_id >= {first_subscription}
         AND NOT EXISTS (SELECT FROM webhook_tenants)
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at
@@ -578,7 +581,7 @@ visited AS (
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
              FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
+            WHERE {is_waiting} AND d.subscription_id > v.subscription_id
               AND d.subscription_id >= {next_subscription}
             ORDER BY d.subscription_id, d.lane, d.next_attempt_at
             LIMIT 1) following
@@ -595,12 +598,6 @@ summary AS (
            EXISTS (SELECT FROM webhook_tenants) AS has_tenants
       FROM visited
 )
-
--- name: is_waiting_tenant_delivery
--- Matches tenants' waiting deliveries, and implies the predicate of their partial indexes.
--- It uses expressions that have no statistics:
--- the plain columns' statistics usually say that nothing waits, and the planner would then sort all waiting deliveries.
-d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenant) <> 0
 
 -- name: tenant_due_index_condition
 -- Matches a tenant's waiting deliveries, written so that only the index webhook_deliveries_next_of_tenant can serve it.
@@ -619,7 +616,7 @@ walked AS (
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
              FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
+            WHERE {is_waiting} AND d.subscription_id > v.subscription_id
               AND d.subscription_id >= {next_subscription}
               AND d.subscription_id >= CASE WHEN NOT v.is_owned THEN v.subscription_id ELSE (
                   SELECT s.id FROM webhook_subscriptions s
@@ -697,7 +694,7 @@ circled AS (
       -- So such a subscription always counts as due.
      CROSS JOIN LATERAL (
            SELECT s.id, coalesce(f.due_at, v.first_due_at) AS due_at,
-                  s.removed_at IS NOT NULL OR {can_send_for_subscription}
+                  s.removed_at IS NOT NULL OR {can_send_for_subscription({has_unfinished_test})}
                   AND (coalesce(f.due_at, v.first_due_at) <= (SELECT now FROM t)
                        OR s.tenant_since IS NOT NULL) AS is_due
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
@@ -746,7 +743,7 @@ visited AS (
       FROM found v
      CROSS JOIN LATERAL (
            SELECT d.lane, d.next_attempt_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
+            WHERE {is_waiting} AND d.subscription_id = v.subscription_id
             ORDER BY d.lane, d.next_attempt_at LIMIT 1) d
 )
 
@@ -763,7 +760,7 @@ wanting AS MATERIALIZED (
                              AS l(lane, is_open)
                        CROSS JOIN LATERAL (
                              SELECT FROM webhook_deliveries d
-                              WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                              WHERE {is_waiting}
                                 AND d.subscription_id = o.subscription_id
                                 AND d.lane = l.lane AND d.next_attempt_at <= o.real_due_by
                                 AND d.id NOT IN (SELECT id FROM refused)
@@ -866,13 +863,13 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
        SELECT greatest(r.resumed_at, %(since)s) AS since, greatest(r.resumed_at, %(since)s, i.start) AS start) b
  CROSS JOIN LATERAL (
        SELECT FROM webhook_deliveries d
-        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
+        WHERE {is_waiting} AND d.subscription_id = s.id
           AND d.lane = 0 AND d.next_attempt_at <= greatest(r.resumed_at, t.now - %(late)s)
         ORDER BY d.next_attempt_at LIMIT 1) overdue
   LEFT JOIN LATERAL (
        SELECT d.next_attempt_at AS due_at, coalesce(d.position, 0) AS position
          FROM (SELECT d.next_attempt_at, d.position, d.current_state, d.event_id FROM webhook_deliveries d
-                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
+                WHERE {is_waiting} AND d.subscription_id = s.id
                   AND d.lane = 0 AND d.next_attempt_at BETWEEN b.start AND t.now
                 ORDER BY d.next_attempt_at FETCH FIRST (%(rows)s) ROWS WITH TIES) d
         WHERE d.current_state = 'ENCRYPTED'
@@ -885,7 +882,7 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
  CROSS JOIN LATERAL (
        SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
          FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d
-                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id
+                WHERE {is_waiting} AND d.subscription_id = s.id
                   AND d.lane = 0 AND d.next_attempt_at BETWEEN b.start AND t.now AND live.due_at IS NULL
                 ORDER BY d.next_attempt_at LIMIT %(rows)s) d
         WHERE d.current_state = 'ENCRYPTED' OR d.next_attempt_at < t.now - interval '5 seconds') searched;
@@ -903,13 +900,13 @@ SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_se
        s.certificate_sealed, {option_columns},
        s.keeps_bodies, s.config_version, s.needs_revision, s.state = 'paused' AS is_paused,
        s.removed_at IS NOT NULL AS is_removed,
-       (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
+       {has_paused_tenant} AS is_tenant_paused,
        coalesce(s.tenant, '*') <> '*' AS has_tenant, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())),
-                '{{}}') AS secret_ids,
+                '{}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
                   WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())),
-                '{{}}') AS secrets_sealed
+                '{}') AS secrets_sealed
   FROM (SELECT unnest(%(subscription_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_subscriptions s ON s.id = i.id;

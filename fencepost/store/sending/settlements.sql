@@ -125,7 +125,7 @@ kept AS (
 to_stop (id, reason, judged_resumed_at) AS (
     SELECT DISTINCT m.subscription_id, {gone_reason}, NULL::timestamptz FROM moved m WHERE m.pauses
 ),
-{automatic_stop_ctes},
+{stop_ctes},
 -- The outcomes that were not written.
 -- Match the fencing token too:
 -- after a worker froze, its batch can hold the outcomes of both a stale and a current lease on one delivery.
@@ -178,10 +178,10 @@ SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked),
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 to_stop (id, reason, judged_resumed_at) AS (SELECT unnest(%(ids)s::uuid[]), {gone_reason}, NULL::timestamptz),
-{automatic_stop_ctes}
+{stop_ctes}
 SELECT s.id
   FROM webhook_subscriptions s
- WHERE s.id = ANY (%(ids)s) AND s.state = 'active' AND s.removed_at IS NULL
+ WHERE s.id = ANY (%(ids)s) AND {is_active}
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
 
 -- name: record_missing_encryption_keys
@@ -193,7 +193,7 @@ INSERT INTO webhook_keyless_deliveries AS k (delivery_id, seq, why, since, noted
 SELECT d.id, d.seq, i.why, fencepost_now(), fencepost_now()
   FROM unnest(%(ids)s::uuid[], %(whys)s::text[]) AS i(id, why)
   JOIN webhook_deliveries d ON d.id = i.id
- WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+ WHERE {is_waiting}
  ORDER BY d.id
 ON CONFLICT (delivery_id) DO UPDATE
    SET seq = excluded.seq, why = excluded.why, noted_at = excluded.noted_at,

@@ -13,12 +13,6 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.leases import SubscriptionOrTenantId
 
 _SQL: Final = load_named_statements("sending/shortlist.sql")
-_HAS_TEST: Final = load_named_statements("sending/leases.sql").has_unfinished_test
-_DESCRIBE: Final = _SQL.subscription_details_query.format(has_test=_HAS_TEST)
-_LIST_DUE: Final = _SQL.list_due_subscriptions.format(subscription_details_query=_DESCRIBE)
-_LIST_NEWLY_DUE: Final = _SQL.list_newly_due_subscriptions.format(
-    subscription_details_query=_DESCRIBE
-)
 
 
 class DueSubscription(NamedTuple):
@@ -40,7 +34,9 @@ def list_due(conn: Connection[Any], *, within: float) -> tuple[list[DueSubscript
 
     A healthy one is listed ``within`` seconds ahead, so that its retries are not late.
     """
-    rows = conn.execute(_LIST_DUE, {"within": timedelta(seconds=within)}, binary=True).fetchall()
+    rows = conn.execute(
+        _SQL.list_due_subscriptions, {"within": timedelta(seconds=within)}, binary=True
+    ).fetchall()
     waiting, due_in = rows[0][:2]
     return _parse(rows), waiting, due_in or math.inf
 
@@ -53,7 +49,9 @@ class NewDeliveries:
 
     def list_due(self, conn: Connection[Any]) -> list[DueSubscription]:
         """Return the subscriptions of the due deliveries that were made since the last call."""
-        rows = conn.execute(_LIST_NEWLY_DUE, {"since": self._since}, binary=True).fetchall()
+        rows = conn.execute(
+            _SQL.list_newly_due_subscriptions, {"since": self._since}, binary=True
+        ).fetchall()
         self._since = rows[0][0] or self._since
         return _parse(rows)
 

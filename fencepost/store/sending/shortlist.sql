@@ -6,14 +6,14 @@ WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lanes AS (
     (SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at FROM webhook_deliveries d
-      WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+      WHERE {is_waiting}
       ORDER BY 1, 2, 3 LIMIT 1)
     UNION ALL
     SELECT following.*
       FROM lanes l
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+            WHERE {is_waiting}
               AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
             ORDER BY 1, 2, 3 LIMIT 1) following
 ),
@@ -50,7 +50,7 @@ SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({subscription_deta
 SELECT s.id, nullif(s.tenant, '*'), s.is_failing AND NOT s.is_urgent, s.is_urgent IS TRUE
   FROM due l
  CROSS JOIN LATERAL (
-       SELECT s.id, s.tenant, s.state, s.removed_at IS NOT NULL OR {has_test} AS is_urgent,
+       SELECT s.id, s.tenant, s.state, s.removed_at IS NOT NULL OR {has_unfinished_test} AS is_urgent,
               (SELECT i.streak > 0 AND (i.last_success_at > (SELECT now - interval '10 seconds' FROM t)) IS NOT TRUE
                  FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.closed_at IS NULL) IS TRUE AS is_failing
          FROM webhook_subscriptions s WHERE s.id = l.subscription_id OFFSET 0) s

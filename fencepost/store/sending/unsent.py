@@ -16,8 +16,8 @@ _SQL: Final = load_named_statements("sending/unsent.sql")
 _MAX_ROWS_READ: Final = 50_000
 
 MATCHES_SQL: Final = _SQL.matches_discard_rule
-DRAFT_SQL: Final = _SQL.draft_unsent_discard.replace("{matches_discard_rule}", MATCHES_SQL)
-BATCH_SQL: Final = _SQL.run_unsent_discard_batch.replace("{matches_discard_rule}", MATCHES_SQL)
+DRAFT_SQL: Final = _SQL.draft_unsent_discard
+BATCH_SQL: Final = _SQL.run_unsent_discard_batch
 
 
 def read_counts(conn: Connection[Any], discard: BulkAction) -> UnsentCounts | None:

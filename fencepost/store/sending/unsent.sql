@@ -4,7 +4,7 @@
 
 -- name: matches_discard_rule
 -- Each state is written as the predicate of its index. The hour allows for the clock of a tenant's former node.
-(d.worker_id IS NOT NULL OR d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+(d.worker_id IS NOT NULL OR {is_waiting}
  OR d.dead_at >= %(since)s - interval '1 hour' AND d.discarded_at IS NULL)
 AND d.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
 AND fencepost_is_held(d.event_type, %(patterns)s)
@@ -75,7 +75,7 @@ SELECT awaiting_fan_out, in_sources AS by_source, discarded_later FROM webhook_d
 WITH
 queued AS (
     SELECT d.event_id, d.event_type FROM webhook_deliveries d
-     WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+     WHERE {is_waiting}
      ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s
 ),
 in_outbox AS (SELECT o.event_id FROM webhook_outboxes o LIMIT %(limit)s),

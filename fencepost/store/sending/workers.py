@@ -14,7 +14,6 @@ from psycopg.types.json import Jsonb
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import KeyPurpose
 from fencepost.models import (
-    WORKER_HEARTBEAT_TIMEOUT,
     EndpointThrottling,
     FencedWrite,
     Worker,
@@ -110,9 +109,7 @@ def has_work_to_poll_for(conn: Connection[Any]) -> bool:
 
 def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingBackgroundJob]:
     """List each job that keeps failing, with one of the workers where it does."""
-    return fetch_all(
-        conn, FailingBackgroundJob, _SQL.list_failing_jobs, {"silence": WORKER_HEARTBEAT_TIMEOUT}
-    )
+    return fetch_all(conn, FailingBackgroundJob, _SQL.list_failing_jobs)
 
 
 def find_settings_mismatches(
@@ -120,7 +117,7 @@ def find_settings_mismatches(
 ) -> dict[str, list[str]]:
     """Return the running workers whose sending conventions differ, with the settings' names."""
     ours = conventions.non_default_send_settings
-    params = {"ours": Jsonb(ours), "silence": WORKER_HEARTBEAT_TIMEOUT}
+    params = {"ours": Jsonb(ours)}
     mismatches: dict[str, list[str]] = {}
     for worker_id, theirs in conn.execute(_SQL.find_settings_mismatches, params):
         names = [name for name in sorted(ours | theirs) if ours.get(name) != theirs.get(name)]
@@ -170,7 +167,7 @@ def read_endpoint_slowdowns(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, EndpointThrottling]:
     """Return the slowdown of each given subscription that a running worker has slowed down."""
-    params = {"ids": encode_uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
+    params = {"ids": encode_uuid_array(subscription_ids)}
     slowdowns = fetch_all(conn, EndpointThrottling, _SQL.read_endpoint_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in slowdowns}
 
@@ -186,7 +183,7 @@ def find_workers_lacking_seal_key(
     """Return the running workers that lack the sealing key, unless they can load it from KMS."""
     if keyring.seals_with_kms_key:
         return []
-    params = {"check": keyring.key_check_values(purpose)[0], "silence": WORKER_HEARTBEAT_TIMEOUT}
+    params = {"check": keyring.key_check_values(purpose)[0]}
     return fetch_column(conn, _SQL.find_workers_lacking_seal_key, params)
 
 

@@ -69,7 +69,7 @@ SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL
 -- name: list_failing_jobs
 SELECT DISTINCT ON (j.name) j.name, j.error, w.worker_id
   FROM webhook_workers w CROSS JOIN LATERAL jsonb_each_text(w.failing_jobs) AS j(name, error)
- WHERE w.state <> 'stopped' AND w.beat_at >= fencepost_now() - %(silence)s::interval
+ WHERE {is_worker_alive}
  ORDER BY j.name, w.worker_id;
 
 -- name: write_endpoint_slowdowns
@@ -92,8 +92,8 @@ ON CONFLICT (subscription_id, worker_id) DO UPDATE
 SELECT DISTINCT ON (subscription_id)
        subscription_id, min(since) OVER reports AS since, min(share) OVER reports AS share,
        error, status, has_retry_after
-  FROM webhook_reported_slowdowns
- WHERE subscription_id = ANY (%(ids)s::uuid[]) AND beat_at >= fencepost_now() - %(silence)s::interval
+  FROM webhook_reported_slowdowns w
+ WHERE subscription_id = ANY (%(ids)s::uuid[]) AND {has_recent_heartbeat}
 WINDOW reports AS (PARTITION BY subscription_id)
  ORDER BY subscription_id, noted_at DESC;
 
@@ -103,13 +103,13 @@ DELETE FROM webhook_workers
                       WHERE w.beat_at < fencepost_now() - %(after)s::interval LIMIT %(limit)s FOR UPDATE SKIP LOCKED);
 
 -- name: find_workers_lacking_seal_key
-SELECT worker_id FROM webhook_workers
- WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND %(check)s <> ALL (key_checks)
+SELECT worker_id FROM webhook_workers w
+ WHERE {is_worker_alive} AND %(check)s <> ALL (key_checks)
  ORDER BY worker_id;
 
 -- name: find_settings_mismatches
-SELECT worker_id, conventions FROM webhook_workers
- WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s::interval AND conventions <> %(ours)s
+SELECT worker_id, conventions FROM webhook_workers w
+ WHERE {is_worker_alive} AND conventions <> %(ours)s
  ORDER BY worker_id;
 
 -- name: read_worker_keys

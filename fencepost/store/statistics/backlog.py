@@ -25,7 +25,6 @@ from fencepost.store.each_node import (
 )
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
-from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
@@ -201,7 +200,7 @@ def read_backlog(
         scope=scope,
         time_index_scope=time_index_scope,
         events=sql.SQL(_SQL.subscription_outbox_subquery if sub else events),
-        **_lane_fragments(lane, scope),
+        lane=lane,
     )
     params = {
         "sub": sub,
@@ -228,8 +227,7 @@ def count_or_estimate_backlog(conn: Connection[Any]) -> BacklogCounts:
         fetch_value(conn, _SQL.read_percent_to_sample, {"pages": BACKLOG_SAMPLE_TABLE_PAGES}),
     )
     with conn.cursor(row_factory=dict_row) as cur:
-        query = _SQL.sample_backlog.format(is_deferred=IS_DEFERRED_SQL)
-        (sample,) = cur.execute(query, {"percent": percent})
+        (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
     estimates: dict[str, Any] = {
         name: max(MAX_EXACT_BACKLOG_SIZE + 1, round(int(sample[name]) * 100 / percent))
         for name in capped_fields
@@ -256,25 +254,8 @@ def _fill_lanes_into_sql(statement: str, tenant: str | None) -> sql.Composed:
     lane = sql.SQL("lane" if tenant is None else "tenant")
     lanes = sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text")
     return sql.SQL(statement).format(
-        lanes=lanes, **_lane_fragments(lane, sql.SQL(_SQL.outer_subscription_condition))
+        lanes=lanes, lane=lane, scope=sql.SQL(_SQL.outer_subscription_condition)
     )
-
-
-def _lane_fragments(lane: sql.SQL, scope: sql.Composable) -> dict[str, sql.Composable]:
-    """Return the fragments that tell retries from deferred deliveries."""
-    is_deferred = sql.SQL(IS_DEFERRED_SQL)
-    is_later = sql.SQL(_SQL.is_due_later).format(lane=lane)
-    count = sql.SQL(_SQL.count_deferred)
-    return {
-        "lane": lane,
-        "is_due_later": is_later,
-        "is_endpoint_down": sql.SQL(_SQL.is_endpoint_down).format(is_deferred=is_deferred),
-        "due_later_subquery": sql.SQL(_SQL.due_later_subquery).format(
-            is_deferred=is_deferred, is_due_later=is_later
-        ),
-        "count_down": count.format(is_deferred=is_deferred, scope=scope, reason="endpoint"),
-        "count_on_hold": count.format(is_deferred=is_deferred, scope=scope, reason="hold"),
-    }
 
 
 def count_due_by_subscription(

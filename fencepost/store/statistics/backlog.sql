@@ -1,8 +1,5 @@
 -- Backlog counts. Every capped count has an ORDER BY that matches an index; without it the planner may scan the table.
 
--- name: no_condition
-true
-
 -- name: subscription_condition
 d.subscription_id = %(sub)s
 
@@ -13,37 +10,6 @@ d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 
 -- name: tenant_condition
 d.tenant = %(tenant)s AND {scope}
-
--- name: non_empty_lanes_subquery
--- A skip scan over the non-empty lanes. The column head is the due time of a lane's first delivery.
-(SELECT d.subscription_id, d.lane, d.next_attempt_at AS head
-   FROM webhook_deliveries d
-  WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
-  ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-  LIMIT 1)
-UNION ALL
-SELECT following.*
-  FROM lane l
- CROSS JOIN LATERAL (
-       SELECT d.subscription_id, d.lane, d.next_attempt_at
-         FROM webhook_deliveries d
-        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
-          AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
-        ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-        LIMIT 1) following
-
--- name: tenant_lanes_subquery
--- The per-tenant counterpart of non_empty_lanes_subquery.
--- The per-tenant index has the tenant in place of the lane,
--- so this returns one row for each subscription, with the tenant in the column lane.
-SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS head
-  FROM unnest(%(subs)s::uuid[]) AS s(id)
- CROSS JOIN LATERAL (
-       SELECT d.next_attempt_at FROM webhook_deliveries d
-        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-          AND d.subscription_id = s.id AND d.tenant = %(tenant)s
-        ORDER BY d.next_attempt_at
-        LIMIT 1) d
 
 -- name: is_endpoint_down
 -- Whether deliveries of lane l's subscription wait for their endpoint.
@@ -67,7 +33,7 @@ SELECT
          WHERE l.is_down AND {is_due_later} ORDER BY d.next_attempt_at LIMIT l.reach) d
  WHERE ({is_deferred}) IS NOT TRUE
 
--- name: count_deferred
+-- name: count_deferred(reason)
 -- A delivery whose last request is due counts as waiting instead.
 SELECT count(*)
   FROM (SELECT
@@ -102,7 +68,7 @@ SELECT
    AND (s.tenant IS NOT NULL OR o.tenant IS NULL) AND coalesce(s.tenant = %(tenant)s, %(tenant)s::text IS NULL)
    AND coalesce(s.id = e.only_subscription_id,
                 e.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns)
-                AND e.event_type NOT LIKE 'fencepost.%%')
+                AND NOT {is_own_type(e.event_type)})
 
 -- name: read_backlog
 -- Counts the backlog lane by lane.
@@ -110,7 +76,7 @@ SELECT
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
-deferred AS MATERIALIZED (SELECT ({count_down}) AS down, ({count_on_hold}) AS on_hold FROM t),
+deferred AS MATERIALIZED (SELECT ({count_deferred('endpoint')}) AS down, ({count_deferred('hold')}) AS on_hold FROM t),
 marked AS MATERIALIZED (
     SELECT l.*, 1 + %(maximum)s / greatest(1, count(*) FILTER (WHERE l.is_down) OVER ()) AS reach
       FROM (SELECT l.*, (SELECT down > 0 FROM deferred) AND {is_endpoint_down} AS is_down FROM lane l OFFSET 0) l
@@ -118,8 +84,7 @@ marked AS MATERIALIZED (
 -- The lanes that have a due delivery.
 place AS MATERIALIZED (
     SELECT l.subscription_id, l.lane, l.head, t.now,
-           (SELECT s.state = 'paused'
-                   OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+           (SELECT {is_sending_paused}
               FROM webhook_subscriptions s
              WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS TRUE AS is_paused
       FROM lane l
@@ -131,7 +96,7 @@ due AS NOT MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT
              FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+            WHERE {is_waiting}
               AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at <= p.now
             ORDER BY d.next_attempt_at
             LIMIT %(maximum)s) d
@@ -156,7 +121,7 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
-                 WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND {scope}
+                 WHERE {is_undiscarded_dead_letter} AND {scope}
                  -- This order matches the index of dead letter groups, which allows an index-only scan.
                  ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
                  LIMIT %(max_dead)s) c) AS dead,
@@ -194,14 +159,13 @@ SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.i
          WHERE d.next_attempt_at IS NOT NULL
          GROUP BY 1, 2) d
   LEFT JOIN LATERAL (
-       SELECT s.state = 'paused'
-              OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_paused
+       SELECT {is_sending_paused} AS is_paused
          FROM webhook_subscriptions s WHERE s.id = d.subscription_id AND s.removed_at IS NULL OFFSET 0) s ON true
 
 -- name: read_subscription_backlogs
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead,
-       ({count_down}) AS down, ({count_on_hold}) AS on_hold
+       ({count_deferred('endpoint')}) AS down, ({count_deferred('hold')}) AS on_hold
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN t
  CROSS JOIN LATERAL (
@@ -211,7 +175,7 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
                 CROSS JOIN LATERAL (
                       SELECT
                         FROM webhook_deliveries d
-                       WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                       WHERE {is_waiting}
                          AND d.subscription_id = o.id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
                        ORDER BY d.next_attempt_at
                        LIMIT %(maximum)s) d
@@ -227,7 +191,7 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
        SELECT count(*)
          FROM (SELECT
                  FROM webhook_deliveries d
-                WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND d.subscription_id = o.id
+                WHERE {is_undiscarded_dead_letter} AND d.subscription_id = o.id
                 ORDER BY coalesce(d.last_error, ''), coalesce(d.last_status, 0)
                 LIMIT %(maximum)s) c) dead
 
@@ -243,7 +207,7 @@ SELECT l.subscription_id AS id, least(count(*), %(maximum)s) AS count, min(d.nex
  CROSS JOIN LATERAL (
        SELECT d.next_attempt_at
          FROM webhook_deliveries d
-        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+        WHERE {is_waiting}
           AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
         ORDER BY d.next_attempt_at
         LIMIT %(maximum)s) d

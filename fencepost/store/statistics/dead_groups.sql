@@ -118,13 +118,13 @@ shown AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT d.dead_at FROM webhook_deliveries d
             WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
-              AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+              AND coalesce(d.last_status, 0) = c.status AND {is_undiscarded_dead_letter}
             ORDER BY d.dead_at, d.id
             LIMIT 1) f
      CROSS JOIN LATERAL (
            SELECT d.dead_at, d.id FROM webhook_deliveries d
             WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
-              AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+              AND coalesce(d.last_status, 0) = c.status AND {is_undiscarded_dead_letter}
             ORDER BY d.dead_at DESC, d.id DESC
             LIMIT 1) l
      LIMIT %(shown)s

@@ -39,7 +39,7 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
        f.began_at AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
        webhook_error(a.last_error, a.last_status) AS error, s.updated_at AS changed_at
   FROM webhook_subscriptions s
-  LEFT JOIN webhook_tenants n ON n.id = s.tenant AND n.paused_reason IS NOT NULL
+  LEFT JOIN webhook_tenants n ON n.id = s.tenant AND {is_tenant_paused}
   LEFT JOIN webhook_open_incidents f ON f.subscription_id = s.id
   LEFT JOIN LATERAL (
        SELECT d.*
@@ -93,7 +93,7 @@ SELECT o.id, f.began_at AS failing_since,
 WITH
 waiting AS MATERIALIZED (
     SELECT d.* FROM webhook_deliveries d
-     WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {indexed}
+     WHERE {is_waiting} AND {indexed}
      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
      LIMIT %(newest)s
 ),

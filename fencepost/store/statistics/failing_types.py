@@ -35,7 +35,7 @@ def sample_types(
     subs = (sub,) if sub else ()
     tenants = (tenant,) if tenant else ()
     scope, params = filter_to_sql(DeliveryFilter(sub=subs, tenant=tenants))
-    query = sql.SQL(_SQL.sample_types).format(scope=scope, columns=sql.SQL(_SQL.delivery_columns))
+    query = sql.SQL(_SQL.sample_types).format(scope=scope)
     params |= {**_PARAMS, "newest": DELIVERIES_SAMPLED}
     rows = conn.execute(query, params, prepare=False).fetchall()
     return TypeSample(

@@ -20,7 +20,7 @@ suspects AS (
      LIMIT %(suspects)s
 ),
 sample AS (
-    (SELECT {columns} FROM webhook_deliveries d
+    (SELECT {delivery_columns} FROM webhook_deliveries d
       WHERE d.id >= (SELECT first_id FROM t) AND {scope}
       ORDER BY d.id DESC LIMIT %(newest)s)
     UNION
@@ -29,7 +29,7 @@ sample AS (
      CROSS JOIN LATERAL (
            -- With BETWEEN, only the subscription's index has this order.
            -- Hiding the limit from the planner avoids a sort.
-           SELECT {columns} FROM webhook_deliveries d
+           SELECT {delivery_columns} FROM webhook_deliveries d
             WHERE d.subscription_id BETWEEN s.subscription_id AND s.subscription_id
             ORDER BY d.subscription_id DESC, d.id DESC
             LIMIT (SELECT %(of_suspects)s / greatest(count(*), 1) FROM suspects)) d
@@ -40,7 +40,7 @@ outcomes AS MATERIALIZED (
            d.current_state = 'DELIVERED' AND d.attempt_count = 1 AS is_first_try
       FROM sample d
      WHERE (d.current_state = 'DELIVERED' OR d.last_error = ANY (%(errors)s::text[]))
-       AND d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%'
+       AND d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)}
 ),
 -- A run is an endpoint's deliveries between two that arrived at the first try.
 numbered AS (

@@ -276,17 +276,11 @@ def _substitute_half_hour_sums(
 def _fill_rollup_query_template(
     text: LiteralString, columns: LiteralString, key: LiteralString = "", cells: str = ""
 ) -> bytes:
-    rows = sql.SQL(
-        load_named_statements("statistics/rollups.sql").rollups_in_range_subquery
-    ).format(columns=sql.SQL(columns))
-    parts = {
-        "period_ranges_join": _SQL.period_ranges_join,
-        "counter_sum_columns": _SQL.counter_sum_columns,
-        "key": key,
-        "cells": cells,
-    }
-    fragments = {name: sql.SQL(part) for name, part in parts.items()}
-    return sql.SQL(text).format(rows=rows, **fragments).as_bytes()
+    return (
+        sql.SQL(text)
+        .format(columns=sql.SQL(columns), key=sql.SQL(key), cells=sql.SQL(cells))
+        .as_bytes()
+    )
 
 
 def _query_grouped_metrics(

@@ -24,7 +24,8 @@ SELECT greatest(p.folded_upto, date_bin('1 hour', fencepost_now() - %(kept)s, 'e
 
 -- name: read_rollup_checksum
 -- A checksum of a window's rollups. Every change gives a row a higher transaction id, so summing the ids is enough.
-SELECT coalesce(sum(r.written_in), 0)::bigint FROM {period_ranges_join} CROSS JOIN LATERAL ({rows}) r
+SELECT coalesce(sum(r.written_in), 0)::bigint
+  FROM {period_ranges_join} CROSS JOIN LATERAL ({rollups_in_range_subquery}) r
 
 -- name: checksum_column
 r.xmin::text::bigint AS written_in
@@ -86,7 +87,7 @@ WITH
 r AS MATERIALIZED (
     SELECT {key} AS key, r.*
       FROM {period_ranges_join}
-     CROSS JOIN LATERAL ({rows}) r
+     CROSS JOIN LATERAL ({rollups_in_range_subquery}) r
 ),
 packed AS (
     SELECT c.key, array_agg(c.cell) AS cells, array_agg(c.count) AS counts
@@ -102,7 +103,8 @@ SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS co
 
 -- name: read_counters
 -- Read only the rollups' counters, and skip the compressed histogram arrays that make up most of a row.
-SELECT {key} AS key, {counter_sum_columns} FROM {period_ranges_join} CROSS JOIN LATERAL ({rows}) r GROUP BY 1
+SELECT {key} AS key, {counter_sum_columns}
+  FROM {period_ranges_join} CROSS JOIN LATERAL ({rollups_in_range_subquery}) r GROUP BY 1
 
 -- name: counter_sum_columns
 sum(r.received)::bigint AS received, sum(r.attempts)::bigint AS attempts, sum(r.ended)::bigint AS ended,
@@ -141,7 +143,7 @@ SELECT d.current_state, count(*)
   FROM webhook_deliveries d
  WHERE d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
    AND d.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND d.created_at < %(until)s
-   AND {scope} AND d.event_type NOT LIKE 'fencepost.%%'
+   AND {scope} AND NOT {is_own_type(d.event_type)}
  GROUP BY d.current_state
 
 -- name: is_created_in_window
@@ -153,19 +155,19 @@ d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(unti
 -- Those indexes lack the event type,
 -- so the few deliveries of Fencepost's own events are counted separately and subtracted.
 SELECT (SELECT count(*) FROM webhook_deliveries d WHERE {scope})
-     - (SELECT count(*) FROM webhook_deliveries d WHERE d.event_type LIKE 'fencepost.%%' AND {scope})
+     - (SELECT count(*) FROM webhook_deliveries d WHERE {is_own_type(d.event_type)} AND {scope})
 
 -- name: count_undelivered_by_state
 -- Like count_deliveries_by_state, but skips the delivered majority by using the partial indexes.
 -- Dead letters are counted as in count_deliveries_in_window.
 SELECT 'DLQ', (SELECT count(*) FROM webhook_deliveries d WHERE d.dead_at >= %(since)s AND {scope})
             - (SELECT count(*) FILTER (WHERE d.dead_at >= %(since)s)
-                 FROM webhook_deliveries d WHERE d.event_type LIKE 'fencepost.%%' AND {scope})
+                 FROM webhook_deliveries d WHERE {is_own_type(d.event_type)} AND {scope})
 UNION ALL
 SELECT d.current_state, count(*)
   FROM (SELECT d.current_state, d.event_type FROM webhook_deliveries d
-         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
+         WHERE {is_waiting} AND {scope}
         UNION ALL
         SELECT d.current_state, d.event_type FROM webhook_deliveries d WHERE d.worker_id IS NOT NULL AND {scope}) d
- WHERE d.event_type NOT LIKE 'fencepost.%%'
+ WHERE NOT {is_own_type(d.event_type)}
  GROUP BY d.current_state

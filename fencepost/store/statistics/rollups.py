@@ -48,7 +48,7 @@ from fencepost.stats.histograms import (
     LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
 )
-from fencepost.store.lists import fetch_column, fetch_one, fetch_value, is_brought_forward_sql
+from fencepost.store.lists import fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("statistics/rollups.sql")
@@ -126,7 +126,7 @@ def read_rollup_progress(conn: Connection[Any]) -> RollupProgress:
     progress = fetch_one(
         conn,
         RollupProgress,
-        _SQL.read_rollup_progress.format(is_from_another_cluster=_SQL.is_from_another_cluster),
+        _SQL.read_rollup_progress,
         params,
     )
     if progress is None:
@@ -245,22 +245,14 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
         ),
         "total": int(DurationKind.TOTAL),
         "width": BUCKETS_PER_DURATION_KIND,
-        "histogram_cell_number": sql.SQL(_SQL.histogram_cell_number).format(
-            width=BUCKETS_PER_DURATION_KIND,
-            last=OVERFLOW_BUCKET,
-            log_gamma=LN_OF_BUCKET_GROWTH_FACTOR,
-            smallest=FIRST_BUCKET_MAX_MS / 1000,
-        ),
+        "last": OVERFLOW_BUCKET,
+        "log_gamma": LN_OF_BUCKET_GROWTH_FACTOR,
+        "smallest": FIRST_BUCKET_MAX_MS / 1000,
         "all_subscriptions_id": ALL_SUBSCRIPTIONS_ID,
         "lengths": [length // MINUTE for length in ROLLUP_PERIOD_LENGTHS],
-        "rows": sql.SQL(_SQL.rollups_in_range_subquery).format(columns=sql.SQL("r.*")),
-        "batch_end_xid": sql.SQL(_SQL.batch_end_xid),
-        "last_batch_end_xid": sql.SQL(_SQL.last_batch_end_xid),
-        "add_on_conflict_clause": sql.SQL(_SQL.add_on_conflict_clause),
-        "is_local_error": sql.SQL(_SQL.is_local_error),
-        "is_brought_forward": is_brought_forward_sql("a"),
+        "columns": sql.SQL("r.*"),
     }
-    return sql.SQL(dict(_SQL)[name]).format(**parts)
+    return sql.SQL(getattr(_SQL, name)).format(**parts)
 
 
 def _when_then_else_sql(numbers: Iterable[tuple[str, int]], otherwise: int) -> sql.Composed:

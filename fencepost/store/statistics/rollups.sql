@@ -9,15 +9,6 @@ SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 -- so that the following statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
--- name: is_from_another_cluster
--- Whether p, the row of webhook_rollup_progress, was restored from a cluster with higher transaction ids: the next id
--- that it would count (upto), or the id of an uncounted trail row, is ahead of this cluster's current transaction id.
-(p.upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
- OR (SELECT a.created_at >= coalesce(p.begun_at, '-infinity') FROM webhook_delivery_attempts a
-      WHERE a.written_in >= pg_snapshot_xmax(pg_current_snapshot())::text::bigint
-        AND a.written_in IS DISTINCT FROM pg_current_xact_id_if_assigned()::text::bigint
-      ORDER BY a.written_in DESC LIMIT 1) IS TRUE)
-
 -- name: read_rollup_progress
 -- noted_in is the row's xmin, extended from its 32 bits to a full transaction id.
 SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest,
@@ -33,18 +24,6 @@ SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest,
         WHERE r.subscription_id = %(everything)s AND r.minutes = 60
         ORDER BY r.starts_at
         LIMIT 1) d ON true
-
--- name: batch_end_xid
--- The transaction id just after the one that wrote the last row of a batch of the trail, which begins at p.upto.
--- It is NULL if all remaining rows fit in the batch.
-(SELECT a.written_in + 1 FROM webhook_delivery_attempts a
-  WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
-  ORDER BY a.written_in OFFSET %(rows)s LIMIT 1)
-
--- name: last_batch_end_xid
--- The last batch ends a little beyond the current transaction id.
--- Rows that were restored from another cluster may have higher ids.
-pg_snapshot_xmax(pg_current_snapshot())::text::bigint + 10000
 
 -- name: read_batch_end_xid
 SELECT coalesce({batch_end_xid}, {last_batch_end_xid}) FROM webhook_rollup_progress p
@@ -109,7 +88,7 @@ concerned AS NOT MATERIALIZED (
       FROM touched i
      CROSS JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
-            WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
+            WHERE d.id = i.delivery_id AND NOT {is_own_type(d.event_type)} OFFSET 0) d
 ),
 -- Histogram counts for plain trails (successes at the first attempt):
 -- the time from each new row's predecessor to that row, and the total time.
@@ -143,7 +122,7 @@ told AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT a.seq, a.created_at,
                   -- Rename these two kinds of row, so that they are not counted as failures or replays.
-                  CASE WHEN {is_local_error} THEN 'our_failure' WHEN {is_brought_forward} THEN 'brought_forward'
+                  CASE WHEN {is_local_error} THEN 'our_failure' WHEN {is_brought_forward(a)} THEN 'brought_forward'
                        ELSE a.state END AS state,
                   (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
                   OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
@@ -210,7 +189,7 @@ happened AS (
                  AND (p.seq <= 5 OR (SELECT a.state FROM webhook_delivery_attempts a
                                       WHERE a.delivery_id = p.delivery_id
                                         AND a.seq < p.seq - 1 AND a.state IN ('ATTEMPTED', 'REPLAYED')
-                                        AND ({is_brought_forward}) IS NOT TRUE
+                                        AND ({is_brought_forward(a)}) IS NOT TRUE
                                       ORDER BY a.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED')
                 THEN coalesce(p.last_note, '1') <> '1'
                      AND (SELECT true FROM webhook_delivery_attempts a
@@ -231,7 +210,7 @@ happened AS (
       FROM new_fenced f
      CROSS JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
-            WHERE d.id = f.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
+            WHERE d.id = f.delivery_id AND NOT {is_own_type(d.event_type)} OFFSET 0) d
 ),
 counted AS MATERIALIZED (
     SELECT coalesce(h.subscription_id, {all_subscriptions_id}) AS subscription_id, h.minute,
@@ -413,18 +392,6 @@ sums AS (
 )
 SELECT %(batch)s IN ((SELECT count(*) FROM hours), (SELECT count(*) FROM sums)) AS has_more
 
--- name: rollups_in_range_subquery
--- One subscription's rollups of one period length that start in a time range.
--- Minutes and hours are in webhook_rollups, and all other lengths in webhook_rollup_sums.
-SELECT {columns} FROM webhook_rollups r
- WHERE s.minutes IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
-   AND r.starts_at >= s.since AND r.starts_at < s.until
-UNION ALL
-SELECT {columns} FROM webhook_rollup_sums r
- WHERE s.minutes NOT IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
-   AND r.starts_at >= s.since AND r.starts_at < s.until
-OFFSET 0
-
 -- name: write_period_sums
 -- Sum shorter periods into longer ones, replacing earlier sums.
 WITH
@@ -433,7 +400,7 @@ part AS MATERIALIZED (
     SELECT r.*, date_bin(%(length)s * interval '1 minute', r.starts_at, %(since)s) AS period
       FROM whose o
      CROSS JOIN (SELECT %(part)s AS minutes, %(since)s AS since, %(until)s AS until) s
-     CROSS JOIN LATERAL ({rows}) r
+     CROSS JOIN LATERAL ({rollups_in_range_subquery}) r
 ),
 counted AS MATERIALIZED (
     SELECT p.subscription_id, p.period, sum(p.received) AS received, sum(p.attempts) AS attempts, sum(p.ended) AS ended,
@@ -525,6 +492,6 @@ advanced AS (
      WHERE s.lag = p.lag
 )
 INSERT INTO webhook_published_types AS t (name, last_published_at)
-SELECT s.event_type, max(s.at) FROM seen s WHERE s.event_type NOT LIKE 'fencepost.%%' GROUP BY s.event_type
+SELECT s.event_type, max(s.at) FROM seen s WHERE NOT {is_own_type(s.event_type)} GROUP BY s.event_type
     ON CONFLICT (name) DO UPDATE SET last_published_at = excluded.last_published_at
  WHERE excluded.last_published_at > t.last_published_at

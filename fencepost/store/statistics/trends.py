@@ -28,7 +28,6 @@ from fencepost.store.statistics.figures import (
 )
 
 _SQL = load_named_statements("statistics/trends.sql")
-_BACKLOG_SQL_FILE = load_named_statements("statistics/backlog.sql")
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,17 +87,11 @@ def list_overdue_deliveries(
     replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
     """
     scope, params = _sub_and_tenant_filter_sql(sub, None)
-    lanes = (
-        _BACKLOG_SQL_FILE.non_empty_lanes_subquery
-        if tenant is None
-        else _BACKLOG_SQL_FILE.tenant_lanes_subquery
-    )
+    lanes = _SQL.non_empty_lanes_subquery if tenant is None else _SQL.tenant_lanes_subquery
     lane_condition = _SQL.is_live_lane if is_live and tenant is None else "true"
     query = sql.SQL(_SQL.list_overdue_deliveries).format(
         lanes=sql.SQL(lanes).format(scope=scope),
-        due_deliveries_subquery=sql.SQL(_SQL.due_deliveries_subquery).format(
-            lane=_lane_or_tenant_column(tenant)
-        ),
+        lane=_lane_or_tenant_column(tenant),
         lane_condition=sql.SQL(lane_condition),
     )
     subs = list(read_rollup_ids_for_scope(conn, sub, tenant))

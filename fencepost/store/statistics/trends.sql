@@ -3,7 +3,7 @@
 -- name: count_unfinished_deliveries
 SELECT (SELECT count(*)
           FROM (SELECT FROM webhook_deliveries d
-                 WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
+                 WHERE {is_waiting} AND {scope}
                  ORDER BY d.subscription_id, d.{lane}, d.next_attempt_at
                  LIMIT %(maximum)s) c)
      + (SELECT count(*)
@@ -23,8 +23,7 @@ head AS MATERIALIZED (
       FROM lane l
      CROSS JOIN t
      CROSS JOIN LATERAL ({due_deliveries_subquery} LIMIT 1) d
-     WHERE (SELECT s.state = 'paused'
-                   OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+     WHERE (SELECT {is_sending_paused}
               FROM webhook_subscriptions s
              WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
        AND {lane_condition}
@@ -41,9 +40,9 @@ SELECT d.*
 -- name: due_deliveries_subquery
 SELECT d.id, d.subscription_id, d.tenant, d.event_type, d.attempt_count, d.next_attempt_at
   FROM webhook_deliveries d
- WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+ WHERE {is_waiting}
    AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
-   AND (NOT %(is_live)s OR d.event_type NOT LIKE 'fencepost.%%')
+   AND (NOT %(is_live)s OR NOT {is_own_type(d.event_type)})
  ORDER BY d.next_attempt_at
 
 -- name: is_live_lane
@@ -52,6 +51,6 @@ l.lane = 0
 -- name: read_oldest_outbox_event
 SELECT o.event_id, o.created_at
   FROM webhook_outboxes o
-  JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%'
+  JOIN webhook_events e ON e.id = o.event_id AND NOT {is_own_type(e.event_type)}
  ORDER BY o.id
  LIMIT 1

@@ -13,12 +13,10 @@ from psycopg.types.numeric import Int8Dumper
 
 from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.states import Cause
-from fencepost.health.alerts import AlertKind
 from fencepost.store.configuration.tenants import remove_tenant
 from fencepost.store.connections import force_index_scans
-from fencepost.store.fleet.moves import _LIST_PENDING_DELIVERIES_SQL
-from fencepost.store.health.alerts import _compose_rule_query
 from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.leases import (
     INITIAL_CLAIM_CURSOR,
     FirstLiveDeliveryPosition,
@@ -283,9 +281,9 @@ def test_alert_and_move_queries_do_not_scan_a_tenants_backlog(own, search):
     crowd(own, "'acme'", 500, is_analysed=False)
     change(own, "paused_reason = 'operator', paused_at = now()")
     query, params = {
-        "alert": (_compose_rule_query(AlertKind.TENANT_PAUSED), {"least": 0}),
+        "alert": (load_named_statements("health/alerts.sql").check_tenant_paused, {"least": 0}),
         "move": (
-            _LIST_PENDING_DELIVERIES_SQL,
+            load_named_statements("fleet/moves.sql").list_pending_deliveries,
             {"tenant": "acme", "after": INITIAL_CLAIM_CURSOR, "maximum": 1},
         ),
     }[search]

@@ -1,0 +1,198 @@
+-- The rules that statements of several files share. The loader (queries.py) fills them in by name.
+-- Unless a rule takes the row as an argument, d is a delivery, s a subscription, i an incident and w a worker.
+-- Rules that an index or the schema's own functions need are functions, such as fencepost_is_test.
+
+-- name: no_condition
+true
+
+-- name: is_own_type(type)
+-- Whether an event type, or a pattern, is one of Fencepost's own: an alert, a notice or a test.
+{type} LIKE 'fencepost.%%'
+
+-- name: is_type_on_hold(type)
+fencepost_is_held({type}, (SELECT webhook_held_types()))
+
+-- name: is_undiscarded_dead_letter
+d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+
+-- name: is_waiting
+-- Neither leased nor finished. This is the predicate of the queue's index.
+d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+
+-- name: is_waiting_tenant_delivery
+-- Matches tenants' waiting deliveries, and implies the predicate of their partial indexes.
+-- It uses expressions that have no statistics:
+-- the plain columns' statistics usually say that nothing waits, and the planner would then sort all waiting deliveries.
+d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenant) <> 0
+
+-- name: is_deferred
+-- The predicate of the index webhook_deliveries_deferred.
+d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
+
+-- name: is_still_deferred
+-- A delivery whose last request is due no longer waits for its endpoint.
+{is_deferred} AND d.next_attempt_at > fencepost_now()
+
+-- name: is_on_hold
+-- Also true before a worker has deferred the delivery, such as a retry that is not due yet.
+d.worker_id IS NULL AND {is_type_on_hold(d.event_type)}
+
+-- name: is_head_on_hold(sub)
+-- Whether the first delivery of an ordered subscription is on hold, so that the others wait behind it.
+SELECT {is_on_hold} FROM webhook_deliveries d
+ WHERE d.subscription_id = {sub} AND d.is_ordered AND d.next_attempt_at IS NOT NULL
+ ORDER BY d.position, d.id LIMIT 1
+
+-- name: non_empty_lanes_subquery
+-- A skip scan over the non-empty lanes. The column head is the due time of a lane's first delivery.
+(SELECT d.subscription_id, d.lane, d.next_attempt_at AS head
+   FROM webhook_deliveries d
+  WHERE {is_waiting} AND {scope}
+  ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+  LIMIT 1)
+UNION ALL
+SELECT following.*
+  FROM lane l
+ CROSS JOIN LATERAL (
+       SELECT d.subscription_id, d.lane, d.next_attempt_at
+         FROM webhook_deliveries d
+        WHERE {is_waiting} AND {scope}
+          AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
+        ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+        LIMIT 1) following
+
+-- name: tenant_lanes_subquery
+-- The per-tenant counterpart of non_empty_lanes_subquery.
+-- The per-tenant index has the tenant in place of the lane,
+-- so this returns one row for each subscription, with the tenant in the column lane.
+SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS head
+  FROM unnest(%(subs)s::uuid[]) AS s(id)
+ CROSS JOIN LATERAL (
+       SELECT d.next_attempt_at FROM webhook_deliveries d
+        WHERE {is_waiting}
+          AND d.subscription_id = s.id AND d.tenant = %(tenant)s
+        ORDER BY d.next_attempt_at
+        LIMIT 1) d
+
+-- name: is_brought_forward(row)
+-- TrailRow.is_brought_forward, in SQL. Tenants' views call the worker "an operator".
+{row}.state = 'REPLAYED' AND {row}.detail ->> 'reason' = 'the endpoint is back'
+AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
+
+-- name: subscription_state
+-- The SubscriptionState of subscription s. Off is stored as a pause with off_at.
+CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END
+
+-- name: is_active
+s.state = 'active' AND s.removed_at IS NULL
+
+-- name: is_tenant_paused
+-- Of tenant n. Removing a tenant ends its pause.
+n.paused_reason IS NOT NULL
+
+-- name: has_paused_tenant
+(SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+
+-- name: is_sending_paused
+(s.state = 'paused' OR {has_paused_tenant})
+
+-- name: has_unfinished_test
+(SELECT true FROM webhook_deliveries d
+  WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
+  ORDER BY d.next_attempt_at LIMIT 1) IS TRUE
+
+-- name: is_tracked_by_this_node
+-- Whether this database raises the alerts of subscription s.
+-- In a fleet, only its tenant's node does, or the owner if it has no tenant. During a move no node does.
+coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.tenant),
+         coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant),
+                  (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
+         IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
+
+-- name: has_lasted_enough_to_report
+-- Whether incident i of subscription s has lasted long enough to report.
+-- Paused subscriptions and tenants are excluded, because the pause is reported instead.
+i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
+AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
+AND {is_active}
+AND NOT {has_paused_tenant}
+
+-- name: is_still_failing
+-- After a resume, or the removal of its failing expression, a subscription counts as failing only once it fails again.
+-- The same applies if a hold or a local error has prevented attempts since its last failure.
+i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
+AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL
+         WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
+AND (SELECT true FROM webhook_releases r
+      WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
+-- A relapse is normally reported immediately.
+-- If other endpoints do not respond either, first wait to see whether the outage is on our side.
+AND CASE WHEN i.relapses > 0 AND i.status IS NULL AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')
+         THEN (SELECT max(r.answered_at) FROM webhook_routes r) > i.failing_since
+              OR NOT EXISTS (SELECT FROM webhook_incidents o
+                              WHERE o.closed_at IS NULL AND o.id <> i.id
+                                AND o.status IS NULL AND o.failing_since IS NOT NULL)
+         ELSE true END
+AND (SELECT {is_type_on_hold(d.event_type)}
+            OR (d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until)
+       FROM webhook_deliveries d
+      WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE
+
+-- name: has_recent_heartbeat
+-- The limit is WORKER_HEARTBEAT_TIMEOUT, in which a worker sends at least three heartbeats.
+w.beat_at > fencepost_now() - interval '30 seconds'
+
+-- name: is_worker_alive
+w.state <> 'stopped' AND {has_recent_heartbeat}
+
+-- name: may_worker_be_alive
+-- For a step that must not run beside a worker, so it also waits for one that is merely late.
+w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '1 minute'
+
+-- name: is_worker_renewing_leases
+-- For the reaper, whose limit follows the length of a lease.
+w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s
+
+-- name: is_environment_accepted
+-- Whether the database accepts the worker's environment.
+-- Every statement that claims work checks this, because a restore can replace the database under a running worker.
+(%(environment)s::text IS NULL
+ OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
+
+-- name: is_from_another_cluster
+-- Whether p, the row of webhook_rollup_progress, was restored from a cluster with higher transaction ids: the next id
+-- that it would count (upto), or the id of an uncounted trail row, is ahead of this cluster's current transaction id.
+(p.upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+ OR (SELECT a.created_at >= coalesce(p.begun_at, '-infinity') FROM webhook_delivery_attempts a
+      WHERE a.written_in >= pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+        AND a.written_in IS DISTINCT FROM pg_current_xact_id_if_assigned()::text::bigint
+      ORDER BY a.written_in DESC LIMIT 1) IS TRUE)
+
+-- name: batch_end_xid
+-- The transaction id just after the one that wrote the last row of a batch of the trail, which begins at p.upto.
+-- It is NULL if all remaining rows fit in the batch.
+(SELECT a.written_in + 1 FROM webhook_delivery_attempts a
+  WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+  ORDER BY a.written_in OFFSET %(rows)s LIMIT 1)
+
+-- name: last_batch_end_xid
+-- The last batch ends a little beyond the current transaction id.
+-- Rows that were restored from another cluster may have higher ids.
+pg_snapshot_xmax(pg_current_snapshot())::text::bigint + 10000
+
+-- name: rollups_in_range_subquery
+-- One subscription's rollups of one period length that start in a time range.
+-- Minutes and hours are in webhook_rollups, and all other lengths in webhook_rollup_sums.
+SELECT {columns} FROM webhook_rollups r
+ WHERE s.minutes IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
+   AND r.starts_at >= s.since AND r.starts_at < s.until
+UNION ALL
+SELECT {columns} FROM webhook_rollup_sums r
+ WHERE s.minutes NOT IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
+   AND r.starts_at >= s.since AND r.starts_at < s.until
+OFFSET 0
+
+-- name: is_unrelayed
+-- Whether a row of a source's table still waits.
+-- Some models write a zero time instead of NULL, such as Go's year 1.
+(relayed_at IS NULL OR relayed_at < '2000-01-01')
