@@ -14,10 +14,10 @@ from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import (
     DEFERRAL_LABELS,
     FENCED_OUT_LABEL,
-    WAIT_REASON_PHRASES,
     describe_wait_reason,
     format_duration,
 )
+from fencepost.deliveries.reasons import REASON_BY_CODE, WORDING_BY_WAIT
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import type_test_event_is_sent_as
@@ -277,30 +277,8 @@ DELIVERY_STATUS_STYLES: Final[Mapping[State, StateStyle]] = {
 """How a delivery's current state is displayed."""
 
 ERROR_CLASS_LABELS: Final[Mapping[str, str]] = {
-    ErrorClass.HTTP_5XX: "The endpoint answered with an error",
-    ErrorClass.HTTP_4XX: "The endpoint rejected the request",
-    ErrorClass.REDIRECT: "The endpoint redirects elsewhere",
-    ErrorClass.BAD_RESPONSE: "The answer was not acceptable",
-    ErrorClass.TIMEOUT: "No answer in time",
-    ErrorClass.RESET: "The connection closed early",
-    ErrorClass.CONNECT: "Could not connect",
-    ErrorClass.DNS: "The host name was not found",
-    ErrorClass.TLS: "The secure connection failed",
-    ErrorClass.ADDRESS_FORBIDDEN: "The address is blocked",
-    ErrorClass.INVALID_URL: "The URL is not allowed",
-    ErrorClass.INVALID_HEADER: "A header cannot be sent",
-    ErrorClass.TOKEN_UNAVAILABLE: "No OAuth2 token",
-    ErrorClass.FILTER_FAILED: "The filter could not be evaluated",
-    ErrorClass.TRANSFORM_FAILED: "The transformation failed",
-    ErrorClass.PAYLOAD_ERASED: "The payload was erased",
-    ErrorClass.PAYLOAD_UNDECRYPTABLE: "The payload cannot be decrypted",
-    ErrorClass.KEY_UNAVAILABLE: "A key is missing",
-    ErrorClass.SUBSCRIPTION_REMOVED: "The subscription was removed",
-    ErrorClass.LEASE_EXPIRED: "Lease lost",
-    ErrorClass.CRASH_LOOP: "Its workers kept crashing",
-    ErrorClass.LOCAL_ERROR: "An error on our side",
+    code: each.label for code, each in REASON_BY_CODE.items() if each.label
 }
-"""The label of each error class. The API, exports and tooltips show the class's code instead."""
 
 TIMELINE_SEGMENT_STYLES: Final[Mapping[SegmentKind, StateStyle]] = {
     SegmentKind.INGEST: StateStyle("receiving", "quiet", "inbox"),
@@ -339,11 +317,6 @@ _PORTAL_TIMELINE_LABELS: Final = {
     SegmentKind.PREPARING: "preparing the request",
     SegmentKind.IN_FLIGHT: "waiting for your server",
     SegmentKind.PARKED: "no further attempts",
-}
-_PORTAL_WAIT_REASON_LABELS: Final[Mapping[str | None, str]] = {
-    "slot": "waiting for other requests to finish",
-    "rate": "waiting for the rate limit",
-    "order": "waiting for an earlier delivery",
 }
 
 REPLAY_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
@@ -474,16 +447,15 @@ def timeline_segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
     if label := DEFERRAL_LABELS.get(segment.waited_for or ""):
         return label
+    wait = WORDING_BY_WAIT.get(segment.waited_for or "")
     is_paused = segment.kind is SegmentKind.HELD
     if is_portal_request():
         label = "paused" if is_paused else _PORTAL_TIMELINE_LABELS[segment.kind]
-        return _PORTAL_WAIT_REASON_LABELS.get(segment.waited_for, label)
+        return wait.customer_label if wait else label
     if segment.is_tenant_wait:
         return f"waiting for {describe_wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
-    if segment.kind is SegmentKind.WAITING:
-        reason = WAIT_REASON_PHRASES.get(segment.waited_for or "")
-        if reason:
-            return f"waiting for {reason}"
+    if wait and segment.kind is SegmentKind.WAITING:
+        return f"waiting for {wait.waiting_for}"
     return "held, subscription paused" if is_paused else TIMELINE_SEGMENT_STYLES[segment.kind].label
 
 

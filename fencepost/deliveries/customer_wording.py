@@ -13,83 +13,12 @@ from fencepost.deliveries.explanation import (
     format_duration,
     possibly_duplicated_attempts,
 )
+from fencepost.deliveries.reasons import FIXABLE_RELEASE_CODES, reason_for_code
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
 from fencepost.text import escape_to_one_line, format_timestamp
 
-_OUR_FAULT_TEXT_AND_ADVICE: Final = (
-    "There was a problem on our side",
-    "You do not need to change anything.",
-)
-_TEXTS_BY_ERROR_CLASS: Final[Mapping[str | None, tuple[str, str]]] = {
-    ErrorClass.DNS: (
-        "Your server's name was not found",
-        "Check the URL for typos, and that the name has a public DNS record.",
-    ),
-    ErrorClass.CONNECT: (
-        "We could not connect to your server",
-        "Check that it is running, and that your firewall lets requests in.",
-    ),
-    ErrorClass.TLS: (
-        "The secure connection to your server failed",
-        (
-            "Check that its certificate is current, matches its name and includes the whole chain."
-            " If it asks for a client certificate, check the endpoint's."
-        ),
-    ),
-    ErrorClass.TIMEOUT: (
-        "Your server did not answer in time",
-        "Check that it can be reached. Answer first, and do slow work afterwards.",
-    ),
-    ErrorClass.RESET: (
-        "The connection closed before your server answered",
-        (
-            "Look for a crash or restart in its log, or a proxy that closes connections."
-            " If that port expects TLS, the URL must begin with https://."
-        ),
-    ),
-    ErrorClass.BAD_RESPONSE: (
-        "Your server's response was not valid HTTP",
-        "Check the port in the URL, and whether it expects http or https.",
-    ),
-    ErrorClass.REDIRECT: (
-        "Your server answered with a redirect",
-        "We do not follow redirects. Give the endpoint the final URL.",
-    ),
-    ErrorClass.HTTP_4XX: (
-        "Your server refused the request",
-        "Its log should say why. By default, any status from 200 to 299 counts as delivered.",
-    ),
-    ErrorClass.HTTP_5XX: ("Your server reported an error", "Look for the error in its log."),
-    ErrorClass.ADDRESS_FORBIDDEN: (
-        "The URL does not lead to a public address",
-        "Use a URL that can be reached from the internet. On your own computer, use a tunnel.",
-    ),
-    ErrorClass.INVALID_URL: (
-        "We cannot send to this URL",
-        "Give the endpoint a public https URL.",
-    ),
-    ErrorClass.INVALID_HEADER: (
-        "One of the endpoint's headers cannot be sent",
-        "Edit the endpoint to correct or remove the header.",
-    ),
-    ErrorClass.FILTER_FAILED: (
-        "The endpoint's filter failed on this event",
-        "Correct the filter, then replay.",
-    ),
-    ErrorClass.TRANSFORM_FAILED: (
-        "The endpoint's transformation failed on this event",
-        "Correct the transformation, then replay.",
-    ),
-    ErrorClass.TOKEN_UNAVAILABLE: (
-        "Your token server gave us no OAuth2 token",
-        "Check that it is running, and the endpoint's token URL, client id and secret.",
-    ),
-    ErrorClass.PAYLOAD_ERASED: ("The payload was erased", ""),
-    ErrorClass.SUBSCRIPTION_REMOVED: ("The endpoint was removed", ""),
-}
-"""For each error class, what happened and what to do. Any other class is shown as our fault."""
 _HINTS_BY_HTTP_STATUS: Final[Mapping[int | None, str]] = {
     **dict.fromkeys(
         (400, 401),
@@ -142,27 +71,13 @@ _TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
     State.ENCRYPTED: "It was queued for your endpoint",
     State.LEASED: "We prepared the request",
     State.DLQ: "We stopped trying",
-    Fact.LEASE_EXPIRED: _OUR_FAULT_TEXT_AND_ADVICE[0],
+    Fact.LEASE_EXPIRED: reason_for_code(ErrorClass.LEASE_EXPIRED).customer_text,
 }
 TEXT_AND_FIX_BY_RELEASE_REASON: Final[Mapping[object, tuple[str, str]]] = {
-    "token_unavailable": (
-        "We could not get an OAuth2 token from your token server",
-        "Check that it is running, and the endpoint's token URL, client id and secret.",
-    ),
-    "expression_postponed": (
-        "The endpoint's filter or transformation had to wait",
-        "If this keeps happening, make the expression simpler.",
-    ),
+    each.code: (each.customer_text, each.customer_advice)
+    for each in map(reason_for_code, FIXABLE_RELEASE_CODES)
 }
-"""Release reasons that the endpoint's owner can fix, with advice. A release uses no attempt."""
 FILTERED_OUT_TEXT: Final = "The endpoint's filter left this event out"
-_TEXT_BY_RELEASE_REASON: Final[Mapping[object, str]] = {
-    **{reason: text for reason, (text, _) in TEXT_AND_FIX_BY_RELEASE_REASON.items()},
-    "paused": "The endpoint was paused",
-    "tenant_paused": "We had paused your deliveries",
-    "on_hold": "We had put it on hold",
-    "limited": "A sending limit was reached",
-}
 FILTER_OR_TRANSFORM_ERRORS: Final = frozenset(
     {ErrorClass.FILTER_FAILED, ErrorClass.TRANSFORM_FAILED}
 )
@@ -177,7 +92,7 @@ def describe_attempt_outcome(status: int | None, error: str | None) -> str:
         if error == ErrorClass.BAD_RESPONSE:
             return f"Your server answered {status}, but that answer does not count as a success"
         return f"Your server answered {status}"
-    return _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXT_AND_ADVICE)[0] if error else ""
+    return reason_for_code(error).customer_text if error else ""
 
 
 def suggest_fix_for_failure(
@@ -203,10 +118,7 @@ def suggest_fix_for_failure(
         return "Compare its status and body with what the endpoint counts as success."
     if not error:
         return ""
-    return (
-        _HINTS_BY_HTTP_STATUS.get(status)
-        or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXT_AND_ADVICE)[1]
-    )
+    return _HINTS_BY_HTTP_STATUS.get(status) or reason_for_code(error).customer_advice
 
 
 def unmet_filter_condition(row: TrailRow) -> str | None:
@@ -254,7 +166,7 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.RETRIED:
             text = "It was queued again"
         case Fact.RELEASED:
-            text = _TEXT_BY_RELEASE_REASON.get(detail.get("reason"), _OUR_FAULT_TEXT_AND_ADVICE[0])
+            text = reason_for_code(str(detail.get("reason"))).customer_text
         case Fact.DISCARDED if condition := unmet_filter_condition(row):
             text = f"{FILTERED_OUT_TEXT}: {condition} is false"
         case State.DLQ if detail.get("reason") == "filtered":

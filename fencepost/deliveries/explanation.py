@@ -12,7 +12,14 @@ from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
-from fencepost.deliveries.reasons import REFUSED_URL_ERRORS
+from fencepost.deliveries.reasons import (
+    FIXABLE_RELEASE_CODES,
+    REASON_BY_CODE,
+    REFUSED_URL_ERRORS,
+    WORDING_BY_WAIT,
+    EffectOnDelivery,
+    reason_for_code,
+)
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline, WaitReason
 from fencepost.models import (
@@ -36,26 +43,10 @@ _UNKNOWN_OUTCOME_ERRORS: Final = frozenset(
     {ErrorClass.TIMEOUT, ErrorClass.RESET, ErrorClass.BAD_RESPONSE}
 )
 
-WAIT_REASON_PHRASES: Final[Mapping[str, str]] = {
-    "worker": "a worker",
-    "slot": "the concurrency limit",
-    "rate": "the rate limit",
-    "order": "an earlier delivery",
-    "paused": "its subscription to be resumed",
-    "endpoint": "the endpoint to come back",
-    "hold": "a hold to be released",
-}
-"""The words that complete "waiting for ...", for each value of ``WaitReason``."""
 DEFERRAL_LABELS: Final[Mapping[str, str]] = {
-    "endpoint": "waiting for the endpoint",
-    "hold": "on hold",
+    code: each.customer_label for code, each in WORDING_BY_WAIT.items() if each.is_deferral
 }
 """What lists and timelines call each reason for a deferral, also for customers."""
-_TENANT_WAIT_PHRASES: Final[Mapping[str, str]] = {
-    "slot": "its tenant's concurrency limit",
-    "rate": "its tenant's rate limit",
-    "paused": "its tenant to be resumed",
-}
 REPLAY_SKIP_PHRASES: Final[Mapping[str, str]] = {
     "replayed": "already being replayed",
     "held": "in flight",
@@ -71,15 +62,11 @@ _NO_OAUTH2_TOKEN_TEXT: Final = (
 _DLQ_REASON_PHRASES: Final[Mapping[str, str]] = {
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
-    "crash_loop": "Every worker that claimed it crashed, until its retry schedule ended",
-    "lease_expired": "Its lease expired and no attempts remain",
-    "payload_undecryptable": "Its payload cannot be decrypted: it was modified in storage",
-    "payload_erased": "Its payload was erased, so there is nothing to send",
-    "invalid_url": "The subscription's URL is invalid or not allowed",
-    "invalid_header": "One of the subscription's headers is invalid",
-    "subscription_removed": "Its subscription was removed, so there is nowhere to send it",
-    "filter_failed": "The subscription's filter failed on this event; fix it, then replay",
-    "transform_failed": "The transformation failed on this event; fix it, then replay",
+    **{
+        code: each.operator_text
+        for code, each in REASON_BY_CODE.items()
+        if each.operator_text and each.end is EffectOnDelivery.DLQ
+    },
     "filtered": "The subscription's filter leaves this event out",
 }
 _RETRY_REASON_PHRASES: Final[Mapping[str, str]] = {
@@ -88,21 +75,6 @@ _RETRY_REASON_PHRASES: Final[Mapping[str, str]] = {
     "local_error": "local error, not counted as an attempt",
     "stalled": "its worker was frozen meanwhile, so the attempt is not counted",
     "lease_expired": "it may be what keeps stopping workers",
-}
-_RELEASE_REASON_PHRASES: Final[Mapping[str, str]] = {
-    "key_unavailable": "its encryption key is unavailable",
-    "paused": "its subscription is paused",
-    "tenant_paused": "its tenant is paused",
-    "on_hold": "its event type is on hold",
-    "limited": "its subscription's limit is reached",
-    "unsupported": "this worker cannot send it",
-    "expression_postponed": "its filter or transformation had to wait",
-    "unstored": "its transformed body could not be stored",
-    "token_unavailable": "there is no OAuth2 token for its endpoint",
-    "edited": "its subscription was edited while it waited for an OAuth2 token",
-    "draining": "the worker is stopping",
-    "locked": "another worker or database session had its row locked",
-    "refused": "the database refused to record the attempt",
 }
 
 
@@ -515,8 +487,10 @@ def _is_outcome_unknown(ending: TrailRow | None) -> bool:
 
 def describe_wait_reason(waited_for: str, *, of_tenant: bool) -> str:
     """Complete "waiting for ..." for a value of ``WaitReason``."""
-    phrases = _TENANT_WAIT_PHRASES if of_tenant else WAIT_REASON_PHRASES
-    return phrases.get(waited_for, waited_for)
+    wording = WORDING_BY_WAIT.get(waited_for)
+    if wording is None:  # a newer worker may know more
+        return waited_for
+    return wording.of_tenant if of_tenant and wording.of_tenant else wording.waiting_for
 
 
 def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
@@ -760,9 +734,9 @@ def _describe_lease_expired(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 def _describe_released(row: TrailRow, detail: Mapping[str, object]) -> str:
     reason = str(detail.get("reason"))
-    has_cause = row.error_message and reason in {"token_unavailable", "expression_postponed"}
+    has_cause = row.error_message and reason in FIXABLE_RELEASE_CODES
     why = f" ({row.error_message})" if has_cause else ""
-    phrase = _RELEASE_REASON_PHRASES.get(reason, reason)
+    phrase = reason_for_code(reason).operator_text or reason
     return f"Released unsent by worker {row.worker_id}: {phrase}{why}"
 
 

@@ -1,16 +1,17 @@
-"""Every reason for a delivery to fail or wait: who can fix it, how it ends, and its alert.
+"""Every reason for a delivery to fail or wait: who can fix it, how it ends, and its words.
 
-Health, metrics, alerts and ``fencepost doctor`` all read this list. A worker that releases or
-refuses deliveries for a new reason needs a line here, and nothing else.
+Pages, health, metrics, alerts and ``fencepost doctor`` all read this table. A worker that releases
+or refuses deliveries for a new reason needs a row here, and nothing else.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from enum import StrEnum
+from functools import partial
 from types import MappingProxyType
-from typing import Final
+from typing import Final, NamedTuple
 
 from fencepost.models import ErrorClass
 
@@ -49,18 +50,33 @@ class Reason:
     """A reason to fail, refuse, release or hold a delivery.
 
     Attributes:
+        detail: what health says while the reason applies, followed by ``advice``. Customers see
+            both, unless the reason ``is_ours``.
         alert: the kind of alert that opens if the reason persists.
         stops: True if nothing can be sent while the reason applies, False if it only causes delay.
+        label: an error class's name in lists. The API, exports and tooltips show its code.
+        operator_text: why a delivery was released or, if ``end`` is the DLQ, is a dead letter.
+        blame: who is at fault and what an operator can do, if the error class alone decides that.
+        common_cause: what an operator should check if many hosts begin to fail in this way.
+        customer_text: what happened to a customer's delivery, followed by ``customer_advice``.
+            The defaults reveal nothing about the installation.
     """
 
     code: str
+    detail: str
+    advice: str
+    _: KW_ONLY
     whose: ResponsibleParty
     source: WhereDetected
     end: EffectOnDelivery
     alert: str
-    detail: str
-    advice: str
     stops: bool = True
+    label: str = ""
+    operator_text: str = ""
+    blame: tuple[str, str] | None = None
+    common_cause: str = ""
+    customer_text: str = "There was a problem on our side"
+    customer_advice: str = "You do not need to change anything."
 
     @property
     def is_ours(self) -> bool:
@@ -84,343 +100,429 @@ class Reason:
         )
 
 
-_SUBSCRIPTION_FAILING_ALERT: Final = "subscription.failing"
-_DELIVERIES_BLOCKED_ALERT: Final = "deliveries.blocked"
-_READ_LOGS_ADVICE: Final = "read the workers' logs"
-
-
-def _receiver_fault_reason(
-    code: str, detail: str, advice: str, end: EffectOnDelivery = EffectOnDelivery.SCHEDULE
-) -> Reason:
-    return Reason(
-        str(code),
-        ResponsibleParty.RECEIVER,
-        WhereDetected.FAILURE,
-        end,
-        _SUBSCRIPTION_FAILING_ALERT,
-        detail,
-        advice,
-    )
-
-
-def _sender_fault_reason(
-    code: str,
-    source: WhereDetected,
-    detail: str,
-    advice: str,
-    end: EffectOnDelivery = EffectOnDelivery.FIX,
-) -> Reason:
-    return Reason(
-        str(code), ResponsibleParty.SENDER, source, end, _DELIVERIES_BLOCKED_ALERT, detail, advice
-    )
-
-
-def _queue_delay_reason(code: str, whose: ResponsibleParty, detail: str, advice: str) -> Reason:
-    return Reason(
-        code,
-        whose,
-        WhereDetected.QUEUE,
-        EffectOnDelivery.FIX,
-        "queue.old",
-        detail,
-        advice,
-        stops=False,
-    )
-
+_receiver_fault: Final = partial(
+    Reason,
+    whose=ResponsibleParty.RECEIVER,
+    source=WhereDetected.FAILURE,
+    end=EffectOnDelivery.SCHEDULE,
+    alert="subscription.failing",
+)
+_sender_fault: Final = partial(
+    Reason,
+    whose=ResponsibleParty.SENDER,
+    source=WhereDetected.RELEASE,
+    end=EffectOnDelivery.FIX,
+    alert="deliveries.blocked",
+)
+_queue_delay: Final = partial(
+    Reason, source=WhereDetected.QUEUE, end=EffectOnDelivery.FIX, alert="queue.old", stops=False
+)
+_pause: Final = partial(
+    Reason, whose=ResponsibleParty.NOBODY, source=WhereDetected.PAUSE, end=EffectOnDelivery.FIX
+)
 
 _ALL_REASONS: Final = (
-    _receiver_fault_reason(
-        ErrorClass.HTTP_5XX, "the endpoint answers with an error", "read its log"
+    _receiver_fault(
+        "http_5xx",
+        "the endpoint answers with an error",
+        "read its log",
+        label="The endpoint answered with an error",
+        customer_text="Your server reported an error",
+        customer_advice="Look for the error in its log.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.HTTP_4XX, "the endpoint rejects requests", "read its log", EffectOnDelivery.DLQ
+    _receiver_fault(
+        "http_4xx",
+        "the endpoint rejects requests",
+        "read its log",
+        end=EffectOnDelivery.DLQ,
+        label="The endpoint rejected the request",
+        customer_text="Your server refused the request",
+        customer_advice=(
+            "Its log should say why. By default, any status from 200 to 299 counts as delivered."
+        ),
     ),
-    _receiver_fault_reason(
-        ErrorClass.REDIRECT,
+    _receiver_fault(
+        "redirect",
         "the endpoint redirects elsewhere",
         "use the final URL",
-        EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.DLQ,
+        label="The endpoint redirects elsewhere",
+        customer_text="Your server answered with a redirect",
+        customer_advice="We do not follow redirects. Give the endpoint the final URL.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.BAD_RESPONSE,
+    _receiver_fault(
+        "bad_response",
         "the answer is not acceptable",
         "compare it with what counts as success",
+        label="The answer was not acceptable",
+        customer_text="Your server's response was not valid HTTP",
+        customer_advice="Check the port in the URL, and whether it expects http or https.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.TIMEOUT, "no answer comes in time", "answer first, and do slow work later"
+    _receiver_fault(
+        "timeout",
+        "no answer comes in time",
+        "answer first, and do slow work later",
+        label="No answer in time",
+        common_cause="the workers' network, firewall and proxy",
+        customer_text="Your server did not answer in time",
+        customer_advice="Check that it can be reached. Answer first, and do slow work afterwards.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.RESET, "the connection closes early", "read the endpoint's log"
+    _receiver_fault(
+        "reset",
+        "the connection closes early",
+        "read the endpoint's log",
+        label="The connection closed early",
+        common_cause="the workers' network, firewall and proxy",
+        customer_text="The connection closed before your server answered",
+        customer_advice=(
+            "Look for a crash or restart in its log, or a proxy that closes connections. If that"
+            " port expects TLS, the URL must begin with https://."
+        ),
     ),
-    _receiver_fault_reason(
-        ErrorClass.CONNECT, "no connection can be made", "check the server and its firewall"
+    _receiver_fault(
+        "connect",
+        "no connection can be made",
+        "check the server and its firewall",
+        label="Could not connect",
+        common_cause="the workers' network, firewall and proxy",
+        customer_text="We could not connect to your server",
+        customer_advice="Check that it is running, and that your firewall lets requests in.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.DNS, "the host name is not found", "check the URL and its DNS record"
+    _receiver_fault(
+        "dns",
+        "the host name is not found",
+        "check the URL and its DNS record",
+        label="The host name was not found",
+        common_cause="the workers' DNS resolver",
+        customer_text="Your server's name was not found",
+        customer_advice="Check the URL for typos, and that the name has a public DNS record.",
     ),
-    _receiver_fault_reason(ErrorClass.TLS, "the secure connection fails", "check the certificates"),
-    _receiver_fault_reason(
-        ErrorClass.ADDRESS_FORBIDDEN, "the address is blocked", "use a public address"
+    _receiver_fault(
+        "tls",
+        "the secure connection fails",
+        "check the certificates",
+        label="The secure connection failed",
+        common_cause="the workers' CA certificates and clock",
+        customer_text="The secure connection to your server failed",
+        customer_advice=(
+            "Check that its certificate is current, matches its name and includes the whole chain."
+            " If it asks for a client certificate, check the endpoint's."
+        ),
     ),
-    _receiver_fault_reason(
-        ErrorClass.TOKEN_UNAVAILABLE,
+    _receiver_fault(
+        "address_forbidden",
+        "the address is blocked",
+        "use a public address",
+        label="The address is blocked",
+        blame=("Settings", "The URL leads to an address that is not allowed."),
+        customer_text="The URL does not lead to a public address",
+        customer_advice=(
+            "Use a URL that can be reached from the internet. On your own computer, use a tunnel."
+        ),
+    ),
+    _receiver_fault(
+        "token_unavailable",
         "the token server gives no OAuth2 token",
         "check the token URL, client id and secret",
+        label="No OAuth2 token",
+        operator_text="there is no OAuth2 token for its endpoint",
+        blame=("Settings", "The OAuth2 server gave no token. Check it and the credentials."),
+        customer_text="Your token server gave us no OAuth2 token",
+        customer_advice=(
+            "Check that it is running, and the endpoint's token URL, client id and secret."
+        ),
     ),
-    _receiver_fault_reason(
-        ErrorClass.INVALID_URL,
+    _receiver_fault(
+        "invalid_url",
         "the URL cannot be used",
         "correct it, then replay",
-        EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.DLQ,
+        label="The URL is not allowed",
+        operator_text="The subscription's URL is invalid or not allowed",
+        blame=("Settings", "Correct the URL."),
+        customer_text="We cannot send to this URL",
+        customer_advice="Give the endpoint a public https URL.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.INVALID_HEADER,
+    _receiver_fault(
+        "invalid_header",
         "a custom header cannot be sent",
         "correct it, then replay",
-        EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.DLQ,
+        label="A header cannot be sent",
+        operator_text="One of the subscription's headers is invalid",
+        blame=("Settings", "Correct the custom headers."),
+        customer_text="One of the endpoint's headers cannot be sent",
+        customer_advice="Edit the endpoint to correct or remove the header.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.FILTER_FAILED,
+    _receiver_fault(
+        "filter_failed",
         "the filter could not be evaluated for an event",
         "replay once it is correct",
-        EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.DLQ,
+        label="The filter could not be evaluated",
+        operator_text="The subscription's filter failed on this event; fix it, then replay",
+        blame=("Settings", "Correct the filter."),
+        customer_text="The endpoint's filter failed on this event",
+        customer_advice="Correct the filter, then replay.",
     ),
-    _receiver_fault_reason(
-        ErrorClass.TRANSFORM_FAILED,
+    _receiver_fault(
+        "transform_failed",
         "the transformation could not be evaluated for an event",
         "replay once it is correct",
-        EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.DLQ,
+        label="The transformation failed",
+        operator_text="The transformation failed on this event; fix it, then replay",
+        blame=("Settings", "Correct the transformation."),
+        customer_text="The endpoint's transformation failed on this event",
+        customer_advice="Correct the transformation, then replay.",
     ),
-    _receiver_fault_reason(
-        "failed", "attempts have failed lately", "see the timelines of its deliveries"
+    _receiver_fault(
+        "failed",
+        "attempts have failed lately",
+        "see the timelines of its deliveries",
     ),
     Reason(
         "expression_postponed",
-        ResponsibleParty.RECEIVER,
-        WhereDetected.RELEASE,
-        EffectOnDelivery.ITSELF,
-        _DELIVERIES_BLOCKED_ALERT,
         "the filter or transformation has to wait for its turn",
         "make it simpler",
+        whose=ResponsibleParty.RECEIVER,
+        source=WhereDetected.RELEASE,
+        end=EffectOnDelivery.ITSELF,
+        alert="deliveries.blocked",
+        operator_text="its filter or transformation had to wait",
+        customer_text="The endpoint's filter or transformation had to wait",
+        customer_advice="If this keeps happening, make the expression simpler.",
     ),
-    _sender_fault_reason(
-        ErrorClass.KEY_UNAVAILABLE,
-        WhereDetected.RELEASE,
+    _sender_fault(
+        "key_unavailable",
         "workers lack an encryption key",
         "add it to every worker's keys, or check AWS KMS",
+        label="A key is missing",
+        operator_text="its encryption key is unavailable",
+        blame=("Us", "Workers lack an encryption key."),
     ),
-    _sender_fault_reason(
-        ErrorClass.LOCAL_ERROR,
-        WhereDetected.RELEASE,
+    _sender_fault(
+        "local_error",
         "requests cannot leave the worker",
         "check the proxy, DNS and network, and the workers' open files, ports and memory",
+        label="An error on our side",
+        blame=("Us", "The request did not leave the worker. Check the proxy and DNS."),
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "unsupported",
-        WhereDetected.RELEASE,
         "a worker cannot prepare the request",
-        f"upgrade every worker, or {_READ_LOGS_ADVICE}",
+        "upgrade every worker, or read the workers' logs",
+        operator_text="this worker cannot send it",
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "unstored",
-        WhereDetected.RELEASE,
         "the transformed body cannot be stored",
-        _READ_LOGS_ADVICE,
+        "read the workers' logs",
+        operator_text="its transformed body could not be stored",
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "refused",
-        WhereDetected.RELEASE,
         "the database refuses to record the attempt",
         "fix the cause in the database",
+        operator_text="the database refused to record the attempt",
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "locked",
-        WhereDetected.RELEASE,
         "another session keeps locking deliveries",
         "find it in pg_stat_activity",
-        EffectOnDelivery.ITSELF,
+        end=EffectOnDelivery.ITSELF,
+        operator_text="another worker or database session had its row locked",
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "stalled",
-        WhereDetected.RELEASE,
         "workers keep freezing during requests",
         "look for swapping or paused machines",
-        EffectOnDelivery.ITSELF,
+        end=EffectOnDelivery.ITSELF,
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "edited",
-        WhereDetected.RELEASE,
         "the endpoint keeps changing while deliveries wait for a token",
         "find out what edits it in the audit log",
-        EffectOnDelivery.ITSELF,
+        end=EffectOnDelivery.ITSELF,
+        operator_text="its subscription was edited while it waited for an OAuth2 token",
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "draining",
-        WhereDetected.RELEASE,
         "workers keep stopping",
-        _READ_LOGS_ADVICE,
-        EffectOnDelivery.ITSELF,
+        "read the workers' logs",
+        end=EffectOnDelivery.ITSELF,
+        operator_text="the worker is stopping",
     ),
-    _sender_fault_reason(
-        ErrorClass.PAYLOAD_UNDECRYPTABLE,
-        WhereDetected.FAILURE,
+    _sender_fault(
+        "payload_undecryptable",
         "stored data cannot be decrypted",
         "restore it from a backup, then replay",
-        EffectOnDelivery.DLQ,
+        source=WhereDetected.FAILURE,
+        end=EffectOnDelivery.DLQ,
+        label="The payload cannot be decrypted",
+        operator_text="Its payload cannot be decrypted: it was modified in storage",
+        blame=("Us", "The stored payloads are damaged."),
     ),
-    _sender_fault_reason(
-        ErrorClass.LEASE_EXPIRED,
-        WhereDetected.FAILURE,
+    _sender_fault(
+        "lease_expired",
         "workers died or stalled on a last attempt",
-        f"{_READ_LOGS_ADVICE}, then replay",
-        EffectOnDelivery.DLQ,
+        "read the workers' logs, then replay",
+        source=WhereDetected.FAILURE,
+        end=EffectOnDelivery.DLQ,
+        label="Lease lost",
+        operator_text="Its lease expired and no attempts remain",
+        blame=("Us", "Workers died or stalled. Check their logs."),
     ),
-    _sender_fault_reason(
-        ErrorClass.CRASH_LOOP,
-        WhereDetected.FAILURE,
+    _sender_fault(
+        "crash_loop",
         "a delivery kept crashing workers",
-        f"{_READ_LOGS_ADVICE}, then replay",
-        EffectOnDelivery.DLQ,
+        "read the workers' logs, then replay",
+        source=WhereDetected.FAILURE,
+        end=EffectOnDelivery.DLQ,
+        label="Its workers kept crashing",
+        operator_text="Every worker that claimed it crashed, until its retry schedule ended",
+        blame=("Us", "Workers crashed on these deliveries. Check their logs."),
     ),
-    Reason(
+    _sender_fault(
         "crash_suspect",
-        ResponsibleParty.SENDER,
-        WhereDetected.QUEUE,
-        EffectOnDelivery.SCHEDULE,
-        _DELIVERIES_BLOCKED_ALERT,
         "a delivery is suspected of crashing workers",
-        _READ_LOGS_ADVICE,
+        "read the workers' logs",
+        source=WhereDetected.QUEUE,
+        end=EffectOnDelivery.SCHEDULE,
         stops=False,
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "set_aside",
-        WhereDetected.QUEUE,
         "the database refuses to write a delivery or its event",
         "fix the cause in the database",
+        source=WhereDetected.QUEUE,
     ),
-    Reason(
+    _sender_fault(
         "moving",
-        ResponsibleParty.SENDER,
-        WhereDetected.QUEUE,
-        EffectOnDelivery.FIX,
-        _DELIVERIES_BLOCKED_ALERT,
         "the tenant is between nodes",
         "`fencepost tenant show` says how far its move is",
+        source=WhereDetected.QUEUE,
         stops=False,
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "node_behind",
-        WhereDetected.QUEUE,
         "the node waits for an edit that its copies lack",
         "see `fencepost node list`; `fencepost node join` renews the copies",
+        source=WhereDetected.QUEUE,
     ),
-    _sender_fault_reason(
+    _sender_fault(
         "workers_too_old",
-        WhereDetected.QUEUE,
         "no running worker knows one of its options",
         "upgrade a worker, or remove the option",
+        source=WhereDetected.QUEUE,
     ),
     # Workers send the alerts, so an alert for "no_worker" or "kms_away" arrives only once a worker
     # runs and can reach KMS again. Until then, only Prometheus can page anyone.
-    Reason(
+    _sender_fault(
         "no_worker",
-        ResponsibleParty.SENDER,
-        WhereDetected.QUEUE,
-        EffectOnDelivery.FIX,
-        "workers.gone",
         "no worker is running",
         "start one: fencepost worker",
+        source=WhereDetected.QUEUE,
+        alert="workers.gone",
     ),
-    Reason(
+    _sender_fault(
         "kms_away",
-        ResponsibleParty.SENDER,
-        WhereDetected.QUEUE,
-        EffectOnDelivery.FIX,
-        "queue.old",
         "no worker can send",
         "check AWS KMS or the environment, as fencepost doctor says",
+        source=WhereDetected.QUEUE,
+        alert="queue.old",
     ),
-    _queue_delay_reason(
-        "fan_out", ResponsibleParty.SENDER, "events wait for their fan-out", _READ_LOGS_ADVICE
+    _queue_delay(
+        "fan_out",
+        "events wait for their fan-out",
+        "read the workers' logs",
+        whose=ResponsibleParty.SENDER,
     ),
-    _queue_delay_reason(
+    _queue_delay(
         "busy",
-        ResponsibleParty.SENDER,
         "workers are behind",
         "add workers, or simplify the filter or transformation if it is slow",
+        whose=ResponsibleParty.SENDER,
     ),
-    _queue_delay_reason(
+    _queue_delay(
         "slowed",
-        ResponsibleParty.RECEIVER,
         "fewer requests are sent at a time after failures",
         "each success speeds it up again",
+        whose=ResponsibleParty.RECEIVER,
     ),
-    _queue_delay_reason(
+    _queue_delay(
         "order",
-        ResponsibleParty.NOBODY,
         "deliveries wait for an earlier one, to keep their order",
         "see why the first one waits, or discard it",
+        whose=ResponsibleParty.NOBODY,
     ),
-    _queue_delay_reason(
+    _queue_delay(
         "limited",
-        ResponsibleParty.NOBODY,
         "deliveries wait for a sending limit",
         "raise the limits of the endpoint or its tenant",
+        whose=ResponsibleParty.NOBODY,
+        operator_text="its subscription's limit is reached",
+        customer_text="A sending limit was reached",
     ),
     Reason(
-        ErrorClass.PAYLOAD_ERASED.value,
-        ResponsibleParty.NOBODY,
-        WhereDetected.FAILURE,
-        EffectOnDelivery.DLQ,
-        "dlq.growing",
+        "payload_erased",
         "the payload was erased",
         "nothing has to be done",
+        whose=ResponsibleParty.NOBODY,
+        source=WhereDetected.FAILURE,
+        end=EffectOnDelivery.DLQ,
+        alert="dlq.growing",
+        label="The payload was erased",
+        operator_text="Its payload was erased, so there is nothing to send",
+        blame=("Us", "The payloads were erased."),
+        customer_text="The payload was erased",
+        customer_advice="",
     ),
     Reason(
-        ErrorClass.SUBSCRIPTION_REMOVED.value,
-        ResponsibleParty.NOBODY,
-        WhereDetected.FAILURE,
-        EffectOnDelivery.DLQ,
-        "dlq.growing",
+        "subscription_removed",
         "the subscription was removed",
         "nothing has to be done",
+        whose=ResponsibleParty.NOBODY,
+        source=WhereDetected.FAILURE,
+        end=EffectOnDelivery.DLQ,
+        alert="dlq.growing",
+        label="The subscription was removed",
+        operator_text="Its subscription was removed, so there is nowhere to send it",
+        blame=("Settings", "The subscription was removed."),
+        customer_text="The endpoint was removed",
+        customer_advice="",
     ),
-    Reason(
+    _pause(
         "paused",
-        ResponsibleParty.NOBODY,
-        WhereDetected.PAUSE,
-        EffectOnDelivery.FIX,
-        "subscription.paused",
         "the endpoint is paused",
         "resume it",
+        alert="subscription.paused",
+        operator_text="its subscription is paused",
+        customer_text="The endpoint was paused",
     ),
-    Reason(
+    _pause(
         "on_hold",
-        ResponsibleParty.SENDER,
-        WhereDetected.PAUSE,
-        EffectOnDelivery.FIX,
-        "sending.held",
         "sending is on hold",
         "release the hold once it is safe to send",
+        whose=ResponsibleParty.SENDER,
+        alert="sending.held",
         stops=False,
+        operator_text="its event type is on hold",
+        customer_text="We had put it on hold",
     ),
-    Reason(
+    _pause(
         "off",
-        ResponsibleParty.NOBODY,
-        WhereDetected.PAUSE,
-        EffectOnDelivery.FIX,
-        "subscription.off",
         "the endpoint is turned off, and gets no events",
         "turn it on if it is to get them",
+        alert="subscription.off",
     ),
-    Reason(
+    _pause(
         "tenant_paused",
-        ResponsibleParty.NOBODY,
-        WhereDetected.PAUSE,
-        EffectOnDelivery.FIX,
-        "tenant.paused",
         "all deliveries of the tenant are paused",
         "an operator has to resume it",
+        alert="tenant.paused",
+        operator_text="its tenant is paused",
+        customer_text="We had paused your deliveries",
     ),
 )
 
@@ -428,8 +530,14 @@ REASON_BY_CODE: Final[Mapping[str, Reason]] = MappingProxyType(
     {each.code: each for each in _ALL_REASONS}
 )
 
-GENERIC_SENDER_FAULT_REASON: Final = _sender_fault_reason(
-    "sender", WhereDetected.QUEUE, "there is a problem on our side", "you need not change anything"
+FIXABLE_RELEASE_CODES: Final = ("token_unavailable", "expression_postponed")
+"""The reasons for a release that the endpoint's owner can fix. A release uses no attempt."""
+
+GENERIC_SENDER_FAULT_REASON: Final = _sender_fault(
+    "sender",
+    "there is a problem on our side",
+    "you need not change anything",
+    source=WhereDetected.QUEUE,
 )
 """The reason that a tenant sees in place of any reason that only the operator can fix."""
 
@@ -441,9 +549,46 @@ CUSTOMER_HOLD_REASON: Final = replace(
 
 def reason_for_code(code: str) -> Reason:
     """Look up a reason. An unknown code, from a newer worker, counts as the sender's problem."""
-    return REASON_BY_CODE.get(code) or _sender_fault_reason(
-        code, WhereDetected.RELEASE, f"workers report {code}", _READ_LOGS_ADVICE
+    return REASON_BY_CODE.get(code) or _sender_fault(
+        code, f"workers report {code}", "read the workers' logs"
     )
+
+
+class WaitWording(NamedTuple):
+    """The words for one wait in a delivery's timeline.
+
+    Attributes:
+        waiting_for: completes "waiting for ..." for an operator.
+        of_tenant: the same, if the pause or limit is the tenant's.
+        is_deferral: lists show the ``customer_label`` too, and operators read the same.
+    """
+
+    waiting_for: str
+    customer_label: str
+    of_tenant: str = ""
+    is_deferral: bool = False
+
+
+WORDING_BY_WAIT: Final[Mapping[str, WaitWording]] = {
+    "worker": WaitWording("a worker", "in our queue"),
+    "slot": WaitWording(
+        "the concurrency limit",
+        "waiting for other requests to finish",
+        of_tenant="its tenant's concurrency limit",
+    ),
+    "rate": WaitWording(
+        "the rate limit", "waiting for the rate limit", of_tenant="its tenant's rate limit"
+    ),
+    "order": WaitWording("an earlier delivery", "waiting for an earlier delivery"),
+    "paused": WaitWording(
+        "its subscription to be resumed", "paused", of_tenant="its tenant to be resumed"
+    ),
+    "endpoint": WaitWording(
+        "the endpoint to come back", "waiting for the endpoint", is_deferral=True
+    ),
+    "hold": WaitWording("a hold to be released", "on hold", is_deferral=True),
+}
+"""A row for each ``timeline.WaitReason``. The trail stores these codes, and health has its own."""
 
 
 def reasons_as_markdown() -> str:

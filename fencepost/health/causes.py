@@ -13,6 +13,7 @@ from uuid import UUID
 
 from fencepost.deliveries.dead_letters import DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
+from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health.routes import MIN_CUSTOMERS, UNANSWERED_ERRORS, Route, RouteName
 from fencepost.models import ErrorClass
 
@@ -22,33 +23,10 @@ MIN_ENDPOINTS_OF_HOST: Final = 5
 CORRELATED_FAILURE_WINDOW: Final = timedelta(minutes=15)
 """Hosts that begin to fail within this time may have a common cause."""
 
-_LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
-    ErrorClass.LOCAL_ERROR: "The request did not leave the worker. Check the proxy and DNS.",
-    ErrorClass.CRASH_LOOP: "Workers crashed on these deliveries. Check their logs.",
-    ErrorClass.LEASE_EXPIRED: "Workers died or stalled. Check their logs.",
-    ErrorClass.KEY_UNAVAILABLE: "Workers lack an encryption key.",
-    ErrorClass.PAYLOAD_UNDECRYPTABLE: "The stored payloads are damaged.",
-    ErrorClass.PAYLOAD_ERASED: "The payloads were erased.",
-}
-_CONFIG_ERROR_HINTS: Final[Mapping[str, str]] = {
-    ErrorClass.ADDRESS_FORBIDDEN: "The URL leads to an address that is not allowed.",
-    ErrorClass.SUBSCRIPTION_REMOVED: "The subscription was removed.",
-    ErrorClass.INVALID_URL: "Correct the URL.",
-    ErrorClass.INVALID_HEADER: "Correct the custom headers.",
-    ErrorClass.FILTER_FAILED: "Correct the filter.",
-    ErrorClass.TRANSFORM_FAILED: "Correct the transformation.",
-    ErrorClass.TOKEN_UNAVAILABLE: "The OAuth2 server gave no token. Check it and the credentials.",
-}
-_MANY_HOSTS_FAILING_HINTS: Final[Mapping[str | int, str]] = {
-    ErrorClass.DNS: "the workers' DNS resolver",
-    ErrorClass.TLS: "the workers' CA certificates and clock",
-    **dict.fromkeys(
-        (ErrorClass.CONNECT, ErrorClass.TIMEOUT, ErrorClass.RESET),
-        "the workers' network, firewall and proxy",
-    ),
-    **dict.fromkeys((401, 403), "the workers' clock and outgoing IP address"),
-}
-"""What to check if many hosts fail with this error class or status."""
+_COMMON_CAUSE_BY_STATUS: Final = dict.fromkeys(
+    (401, 403), "the workers' clock and outgoing IP address"
+)
+"""What to check if many hosts begin to answer with this status."""
 
 
 def name_outage(routes: Collection[str]) -> str:
@@ -105,15 +83,14 @@ class FailureCause:
     @property
     def blame_and_hint(self) -> tuple[str, str]:
         """Who is probably at fault for these failures, and why or what to check."""
-        if self.error in _LOCAL_FAULT_HINTS:
-            return "Us", _LOCAL_FAULT_HINTS[self.error]
-        if self.error in _CONFIG_ERROR_HINTS:
-            return "Settings", _CONFIG_ERROR_HINTS[self.error]
+        reason = reason_for_code(self.error)
+        if reason.blame:
+            return reason.blame
         if outages := self._failing_routes:
             return "Likely us", f"{name_outage(outages)}."
         if self.host_count == 1 and self.subscription_count >= MIN_ENDPOINTS_OF_HOST:
             return "Likely them", f"All are on one host, {next(iter(self.began))}."
-        check = _MANY_HOSTS_FAILING_HINTS.get(self.status or self.error)
+        check = _COMMON_CAUSE_BY_STATUS.get(self.status) if self.status else reason.common_cause
         together = self.peak_hosts_failing_together
         if check and together >= MIN_CUSTOMERS:
             return "Unclear", f"{together} hosts began to fail together. Check {check}."
