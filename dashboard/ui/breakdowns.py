@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from fencepost.dashboard.runtime import event_type_display_name, is_portal_request
 from fencepost.dashboard.ui import incidents
 from fencepost.deliveries.filters import StatusCodeRange
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.places import Place
 from fencepost.health.account_summaries import Breakdown, Tally
 from fencepost.health.story import IncidentReport
@@ -52,18 +53,14 @@ def build_tables(report: IncidentReport, breakdown: Breakdown) -> Mapping[str, T
 
 
 def _by_type(tallies: Sequence[Tally]) -> Iterator[_Group]:
-    groups = defaultdict(list)
-    for each in tallies:
-        groups[event_type_display_name(each.event_type)].append(each)
+    groups = group_by(tallies, lambda each: event_type_display_name(each.event_type))
     for name, members in groups.items():
         yield _Group(name, members, {"type": (name,)})
 
 
 def _by_cause(tallies: Sequence[Tally]) -> Iterator[_Group]:
-    groups = defaultdict(list)
-    for each in tallies:
-        if each.error:
-            groups[each.error, each.status].append(each)
+    failed = (each for each in tallies if each.error)
+    groups = group_by(failed, lambda each: (each.error, each.status))
     for (error, status), members in groups.items():
         fields = None
         if error in set(ErrorClass):  # a newer worker may know more
@@ -73,11 +70,8 @@ def _by_cause(tallies: Sequence[Tally]) -> Iterator[_Group]:
 
 def _by_status(tallies: Sequence[Tally]) -> Iterator[_Group]:
     """Group as the portal's lists can filter: by status alone. A row names all of its causes."""
-    groups = defaultdict(list)
-    for each in tallies:
-        if each.error or each.status <= MAX_SUCCESS_STATUS:
-            groups[each.status].append(each)
-    for status, members in groups.items():
+    listed = (each for each in tallies if each.error or each.status <= MAX_SUCCESS_STATUS)
+    for status, members in group_by(listed, lambda each: each.status).items():
         errors = {each.error for each in members}
         if any(errors):
             causes = {incidents.describe_cause(each, status) or "Not tried" for each in errors}

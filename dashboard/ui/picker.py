@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -12,6 +12,7 @@ from flask import g, request
 from fencepost.catalogue.entries import EventType
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
+from fencepost.deliveries.grouping import group_by
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration.event_types import list_event_type_summaries
 from fencepost.store.configuration.typos import unknown_event_type_warnings
@@ -37,15 +38,7 @@ def event_type_groups() -> list[EventTypeGroup]:
     """Group the catalogue's event types. A type without a group goes under its name's prefix."""
     types = visible_catalogue_types()
     count_by_wildcard = Counter(_prefix_wildcard_for(event_type) for event_type in types)
-    types_by_group = defaultdict(list)
-    for event_type in types:
-        if event_type.group:
-            name = event_type.group
-        elif _prefix_wildcard_for(event_type):
-            name = event_type.name.split(".")[0]
-        else:
-            name = "Other"
-        types_by_group[name].append(event_type)
+    types_by_group = group_by(types, _group_name_of)
     groups = []
     for name in sorted(types_by_group, key=str.casefold):
         wildcard, *other_wildcards = {
@@ -66,6 +59,11 @@ def visible_catalogue_types() -> list[EventType]:
         for each in list_event_type_summaries(current_request_connection())
         if "actor" in g or not each.is_hidden_from_some_tenants
     ]
+
+
+def _group_name_of(event_type: EventType) -> str:
+    prefix, dot, _ = event_type.name.partition(".")
+    return event_type.group or (prefix if dot else "Other")
 
 
 def _prefix_wildcard_for(event_type: EventType) -> str | None:

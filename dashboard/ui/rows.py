@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -15,6 +14,7 @@ from fencepost.dashboard.charts import rows as lines
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.names import read_enum_query_param
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import Delivery
 from fencepost.store.fleet import Node
@@ -111,12 +111,9 @@ class DeliveryListRows:
             ),
             self.nodes,
         ):
-            markers_by_delivery = defaultdict(list)
-            for mark in node_markers:
-                markers_by_delivery[mark.delivery_id].append(mark)
             labels |= node_labels
             # Replace rather than append: during a move, two nodes have the same trails.
-            marks |= markers_by_delivery
+            marks |= group_by(node_markers, lambda mark: mark.delivery_id)
         return labels, marks
 
 

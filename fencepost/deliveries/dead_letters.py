@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from uuid import UUID
 
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
+from fencepost.deliveries.grouping import group_by
 from fencepost.models import ErrorClass
 
 
@@ -76,9 +76,7 @@ def merge_node_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGr
     """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
     if len(node_groups) == 1:
         return node_groups[0]
-    tallies: dict[tuple[UUID, str, int], list[DeadLetterTally]] = defaultdict(list)
-    for tally in (tally for each in node_groups for tally in each.tallies):
-        tallies[_group_key(tally)].append(tally)
+    tallies = group_by((tally for each in node_groups for tally in each.tallies), _group_key)
     by_age = sorted((row for each in node_groups for row in each.rows), key=lambda row: row.last_at)
     latest = {_group_key(row): row for row in by_age}
     rows = [_with_totals_from_tallies(row, tallies[key]) for key, row in latest.items()]
@@ -134,10 +132,7 @@ class DeadTypes:
 
 def merge_node_types(parts: Sequence[DeadTypes], maximum: int) -> DeadTypes:
     """Add up the types of all nodes, and return the largest."""
-    by_type = defaultdict(list)
-    for part in parts:
-        for row in part.rows:
-            by_type[row.event_type].append(row)
+    by_type = group_by((row for part in parts for row in part.rows), lambda row: row.event_type)
     rows = [
         DeadType(
             event_type,

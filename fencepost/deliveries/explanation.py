@@ -12,6 +12,7 @@ from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.reasons import (
     FIXABLE_RELEASE_CODES,
     REASON_BY_CODE,
@@ -494,14 +495,12 @@ def describe_wait_reason(waited_for: str, *, of_tenant: bool) -> str:
 
 
 def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
-    waits: dict[str, list[Segment]] = defaultdict(list)
-    for segment in timeline.segments:
-        if segment.kind is SegmentKind.HELD:
-            reason = segment.waited_for or WaitReason.PAUSED
-            waits[describe_wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
-        elif segment.kind is SegmentKind.WAITING and not segment.is_open:
-            reason = segment.waited_for or "worker"
-            waits[describe_wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
+    reported = (
+        each
+        for each in timeline.segments
+        if each.kind is SegmentKind.HELD or (each.kind is SegmentKind.WAITING and not each.is_open)
+    )
+    waits = group_by(reported, _describe_cause_of_wait)
     for what, segments in sorted(waits.items(), key=lambda item: -_total_duration_ms(item[1])):
         if _total_duration_ms(segments) < _MIN_REPORTED_WAIT_MS:
             continue
@@ -513,6 +512,11 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
                 f" before attempt {longest.attempt})"
             )
         yield f"It waited {format_duration(_total_duration_ms(segments))} for {what}{longest_note}."
+
+
+def _describe_cause_of_wait(segment: Segment) -> str:
+    default = WaitReason.PAUSED if segment.kind is SegmentKind.HELD else WaitReason.WORKER
+    return describe_wait_reason(segment.waited_for or default, of_tenant=segment.is_tenant_wait)
 
 
 def _total_duration_ms(segments: Iterable[Segment]) -> int:

@@ -13,6 +13,7 @@ from uuid import UUID
 
 from fencepost.deliveries.dead_letters import DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health.routes import MIN_CUSTOMERS, UNANSWERED_ERRORS, Route, RouteName
 from fencepost.models import ErrorClass
@@ -174,11 +175,8 @@ def causes_from_tallies(
 def _group_tallies_by_cause(
     tallies: Iterable[DeadLetterTally], subscriptions: Container[UUID]
 ) -> defaultdict[tuple[str, int], list[DeadLetterTally]]:
-    grouped = defaultdict(list)
-    for tally in tallies:
-        if tally.error and tally.subscription_id in subscriptions:
-            grouped[tally.error, tally.status].append(tally)
-    return grouped
+    known = (each for each in tallies if each.error and each.subscription_id in subscriptions)
+    return group_by(known, lambda each: (each.error, each.status))
 
 
 def merge_causes(
@@ -187,17 +185,12 @@ def merge_causes(
     """Add up the causes of several nodes, counting each subscription and host only once."""
     if len(causes_per_node) == 1:
         return causes_per_node[0]
+    rows = (row for each in causes_per_node for row in each.rows)
+    by_cause = group_by(rows, lambda row: (row.error, row.status))
     return MostWidespreadCauses(
-        _sum_and_rank_causes(row for each in causes_per_node for row in each.rows)[:maximum],
+        _sort_by_subscription_count(map(_sum_identical_causes, by_cause.values()))[:maximum],
         all(each.is_exact and len(each.rows) < maximum for each in causes_per_node),
     )
-
-
-def _sum_and_rank_causes(causes: Iterable[FailureCause]) -> list[FailureCause]:
-    by_cause: dict[tuple[str, int], list[FailureCause]] = defaultdict(list)
-    for cause in causes:
-        by_cause[cause.error, cause.status].append(cause)
-    return _sort_by_subscription_count(map(_sum_identical_causes, by_cause.values()))
 
 
 def _sort_by_subscription_count(causes: Iterable[FailureCause]) -> list[FailureCause]:

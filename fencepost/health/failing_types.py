@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple
 from uuid import UUID
+
+from fencepost.deliveries.grouping import group_by
 
 MIN_FAILURES: Final = 3
 MIN_FAILURES_AFTER_SUCCESS: Final = 10
@@ -49,9 +50,7 @@ class FailingType:
 
 def find_failing_types(sample: TypeSample) -> list[FailingType]:
     """Return the types that always fail, most failures first."""
-    by_type = defaultdict(list)
-    for streak in sample.streaks:
-        by_type[streak.event_type].append(streak)
+    by_type = group_by(sample.streaks, lambda each: each.event_type)
     found = []
     for event_type, all_streaks in by_type.items():
         arrived_at = sample.arrivals.get(event_type)
