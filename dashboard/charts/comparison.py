@@ -10,8 +10,9 @@ from fencepost.dashboard.ui.periods import (
     COMPARISON_PERIOD_LABELS,
     StatisticsPageParams,
     rollup_bucket_size_at,
+    widen_to_rollups,
 )
-from fencepost.stats.figures import DAY, WEEK, TimeWindow, round_down_to_period, round_up_to_period
+from fencepost.stats.figures import DAY, WEEK, TimeWindow, round_down_to_period
 
 _TIME_OFFSET_BY_COMPARISON: Final = {"day": DAY, "week": WEEK}
 
@@ -31,12 +32,7 @@ class ComparisonPeriod:
     def window(self) -> TimeWindow:
         """The earlier period, widened to whole rollups so that rates have the right divisor."""
         shift = _TIME_OFFSET_BY_COMPARISON.get(self.period.vs, self.period.window_length)
-        since = self.period.window.since - shift
-        until = self.period.window.until - shift
-        return TimeWindow(
-            round_down_to_period(since, rollup_bucket_size_at(since)),
-            round_up_to_period(until, rollup_bucket_size_at(until)),
-        )
+        return widen_to_rollups(self.period.window.since - shift, self.period.window.until - shift)
 
     @property
     def lookback_duration(self) -> timedelta:

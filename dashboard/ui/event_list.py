@@ -17,11 +17,11 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.filters import pick_single_params
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
-from fencepost.errors import InvalidInputError
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import Event, EventRoutingStatus
 from fencepost.store.history.event_log import (
@@ -52,10 +52,7 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventListFilter, str]:
 
     Raises InvalidInputError.
     """
-    params = {name: args.getlist(name) for name in _FILTER_PARAMETERS}
-    for name, values in params.items():
-        if len(values) > 1:
-            raise InvalidInputError(name, f"{name} is given more than once")
+    params = pick_single_params(args, _FILTER_PARAMETERS)
     passed_by = next(iter(parse_ids("passed_by", params.pop("passed_by"))), None)
     parsed = DeliveryFilter.from_params(params)
     times = resolve_relative_times(current_request_connection(), parsed)

@@ -179,6 +179,14 @@ def read_delivery_filter(source: MultiDict[str, str] | None = None) -> DeliveryF
     )
 
 
+def pick_single_params(args: MultiDict[str, str], names: Sequence[str]) -> dict[str, list[str]]:
+    """Return these parameters, or raise InvalidInputError if one of them is repeated."""
+    for name in names:
+        if len(args.getlist(name)) > 1:
+            raise InvalidInputError(name, f"{name} is given more than once")
+    return {name: args.getlist(name) for name in names}
+
+
 def filter_to_query_params(scope: DeliveryFilter) -> dict[str, list[str]]:
     """Return the query string that ``read_delivery_filter`` parses as ``scope``."""
     params = scope.to_params()
@@ -229,25 +237,22 @@ def describe_delivery_filter(scope: DeliveryFilter) -> str:
         for name, at in bounds.items()
         if at
     ]
-    scope = replace(scope, err=(), since=None, until=None)
+    rest = replace(scope, id=(), sub=(), state=(), err=(), since=None, until=None, discarded=None)
     if scope.is_sorted_by_dlq_time:
         subject = "dead letters"
         singular = "dead letter"
-        rest = replace(scope, sub=(), state=(), discarded=None)
     else:
         subject = "deliveries"
         singular = "delivery"
         others = set(State) - set(scope.state)
         if others == {State.DELIVERED}:
             subject = "undelivered deliveries"
-        states = () if others <= {State.DELIVERED} else scope.state
-        rest = replace(scope, sub=(), state=states, discarded=None)
-    if len(rest.id) > 1:
-        subject = f"{len(rest.id)} selected {subject}"
-        rest = replace(rest, id=())
-    elif rest.id:
-        subject = f"{singular} {rest.id[0]}"
-        rest = replace(rest, id=())
+        elif others:
+            rest = replace(rest, state=scope.state)
+    if len(scope.id) > 1:
+        subject = f"{len(scope.id)} selected {subject}"
+    elif scope.id:
+        subject = f"{singular} {scope.id[0]}"
     conditions = [f"subscription {subscription_list}"] if subscription_list else []
     conditions += times
     if rest != DeliveryFilter():

@@ -13,7 +13,7 @@ from werkzeug.datastructures import MultiDict
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.filters import filter_to_query_params
+from fencepost.dashboard.ui.filters import filter_to_query_params, pick_single_params
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.revealing import read_response_excerpt
 from fencepost.deliveries import customer_wording, filters
@@ -21,7 +21,6 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.deliveries.states import WAITING
-from fencepost.errors import InvalidInputError
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
@@ -87,10 +86,7 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
 
     Raises InvalidInputError.
     """
-    params = {name: args.getlist(name) for name in ("tenant", "sub", "from", "to", "unsettled")}
-    for name, values in params.items():
-        if len(values) > 1:
-            raise InvalidInputError(name, f"{name} is given more than once")
+    params = pick_single_params(args, ("tenant", "sub", "from", "to", "unsettled"))
     is_unsettled = filters.parse_0_or_1_as_bool(
         "unsettled", next(iter(params.pop("unsettled")), None)
     )

@@ -119,11 +119,7 @@ class StatisticsPageParams:
     @property
     def rollup_aligned_window(self) -> TimeWindow:
         """The period widened to whole rollups, which is the time that its statistics cover."""
-        since, until = self.window.since, self.window.until
-        return TimeWindow(
-            round_down_to_period(since, rollup_bucket_size_at(since)),
-            round_up_to_period(until, rollup_bucket_size_at(until)),
-        )
+        return widen_to_rollups(self.window.since, self.window.until)
 
     def delivery_list_url(
         self, metric: str, *, from_ms: float | None = None, sub: UUID | None = None
@@ -142,12 +138,8 @@ class StatisticsPageParams:
 
     def delivery_list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
-        params = {"from": self.start_as_url_param}
-        if self.tenant:
-            params["tenant"] = self.tenant
-        if self.until is not None:
-            params["to"] = read.format_time_bound(self.until)[0]
-        return params
+        params = self.query_params(sub=None, seg=None, vs=None)
+        return {"from": self.start_as_url_param, **params}
 
 
 def rollup_bucket_size_at(at: datetime) -> timedelta:
@@ -155,12 +147,22 @@ def rollup_bucket_size_at(at: datetime) -> timedelta:
     return HOUR if at < round_down_to_period(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
 
 
+def widen_to_rollups(since: datetime, until: datetime) -> TimeWindow:
+    """Return the whole rollups that cover a time range."""
+    return TimeWindow(
+        round_down_to_period(since, rollup_bucket_size_at(since)),
+        round_up_to_period(until, rollup_bucket_size_at(until)),
+    )
+
+
 def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> StatisticsPageParams:
     """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError.
 
     ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
     """
-    tenant = _read_tenant_param(allow_every=allow_every)
+    tenant = request.args.get("tenant") or None
+    if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
+        check_tenant_id(tenant)
     if sub is None and (sub_param := request.args.get("sub")):
         (sub,) = read.parse_ids("sub", [sub_param])
     requested_since = read.parse_time_bound("from", request.args.get("from") or None)
@@ -179,21 +181,14 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Statis
     if not request.path.startswith("/_f/") and requested_since in {None, DEFAULT_PERIOD}:
         default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD
     since = requested_since or default or DEFAULT_PERIOD
-    start = _time_bound_to_datetime(since, now)
-    end = now if until is None else _time_bound_to_datetime(until, now)
+    start = read.to_absolute_time(since, now)
+    end = now if until is None else read.to_absolute_time(until, now)
     window = TimeWindow(start, end)
     check_start_before_end(window.since, window.until)
     step = max(choose_chart_step_size(window), rollup_bucket_size_at(window.since))
     vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
     is_default = since == default == DEFAULT_PERIOD
     return StatisticsPageParams(since, until, window, step, sub, seg, tenant, vs, is_default)
-
-
-def _read_tenant_param(*, allow_every: bool) -> str | None:
-    tenant = request.args.get("tenant") or None
-    if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
-        check_tenant_id(tenant)
-    return tenant
 
 
 def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
@@ -227,10 +222,6 @@ def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[U
         query.order_by(order).scalar_subquery() for order in (Delivery.id, Delivery.id.desc())
     )
     return [id_ for id_ in db.session.execute(select(*subqueries)).one() if id_]
-
-
-def _time_bound_to_datetime(bound: datetime | timedelta, now: datetime) -> datetime:
-    return now - bound if isinstance(bound, timedelta) else bound
 
 
 def first_chart_step_start(window: TimeWindow, step: timedelta) -> datetime:

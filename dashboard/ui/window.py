@@ -17,7 +17,12 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation, zones
-from fencepost.deliveries.filters import format_time_bound, parse_ids, parse_time_bound
+from fencepost.deliveries.filters import (
+    format_time_bound,
+    parse_ids,
+    parse_time_bound,
+    to_absolute_time,
+)
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant_id
 from fencepost.store.history.outages import find_endpoint_outage_start, find_tenant_outage_start
@@ -153,10 +158,7 @@ def check_start_before_end(since: datetime, until: datetime) -> None:
 
 
 def _time_bound_to_datetime(bound: datetime | timedelta) -> datetime:
-    if not isinstance(bound, timedelta):
-        return bound
-    now: datetime = g.get("now") or datetime.now(UTC)
-    return now - bound
+    return to_absolute_time(bound, g.get("now") or datetime.now(UTC))
 
 
 def _time_zone_of_form(form: Mapping[str, str]) -> tzinfo:

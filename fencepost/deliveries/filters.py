@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
@@ -109,7 +110,18 @@ class DeliveryFilter:
             known_only=known_only,
             also=also,
         )
-        return cls._from_param_values(selected_params)
+        result = cls(
+            **{
+                each.filter_field_name: each.parse_values(selected_params[name])
+                for name, each in FILTER_PARAMETERS.items()
+                if name in selected_params
+            }
+        )
+        if _is_time_range_reversed(result.since, result.until):
+            raise InvalidInputError("from", "from is later than to")
+        if (result.min_attempts or 0) > (result.max_attempts or MAX_INTEGER_FILTER_VALUE):
+            raise InvalidInputError("min_attempts", "min_attempts is more than max_attempts")
+        return result
 
     @classmethod
     def from_json(cls, data: object) -> DeliveryFilter:
@@ -119,31 +131,13 @@ class DeliveryFilter:
         params: dict[str, list[str]] = {}
         for name, value in data.items():
             items = value if isinstance(value, list) else [value]
-            texts = []
-            for item in items:
-                is_integer = isinstance(item, int) and not isinstance(item, bool)
-                texts.append(str(item) if is_integer else item)
+            texts = [str(item) if type(item) is int else item for item in items]  # not a bool
             if not all(isinstance(text, str) for text in texts) or not texts:
                 raise InvalidInputError(name, f"{name[:40]} must be a string or a list of strings")
             params[name] = texts
         hashes = parse_ids("ref_hash", params.pop("ref_hash", ()))
         as_sent = bool(params.pop("as_sent", None))
         return replace(cls.from_params(params), ref_hash=hashes, as_sent=as_sent)
-
-    @classmethod
-    def _from_param_values(cls, params: Mapping[str, list[str]]) -> DeliveryFilter:
-        result = cls(
-            **{
-                each.filter_field_name: each.parse_values(params[name])
-                for name, each in FILTER_PARAMETERS.items()
-                if name in params
-            }
-        )
-        if _is_time_range_reversed(result.since, result.until):
-            raise InvalidInputError("from", "from is later than to")
-        if (result.min_attempts or 0) > (result.max_attempts or MAX_INTEGER_FILTER_VALUE):
-            raise InvalidInputError("min_attempts", "min_attempts is more than max_attempts")
-        return result
 
     def to_params(self) -> dict[str, list[str]]:
         """Return the parameters that are set, in canonical form and order."""
@@ -190,8 +184,7 @@ class DeliveryFilter:
 
     def fingerprint(self) -> str:
         """Return a short hash that ties cursors to this filter."""
-        canonical = json.dumps(self.to_params(), separators=(",", ":")).encode()
-        return base64.urlsafe_b64encode(hashlib.sha256(canonical).digest()[:12]).decode()
+        return _short_hash(json.dumps(self.to_params(), separators=(",", ":")))
 
     @property
     def is_sorted_by_dlq_time(self) -> bool:
@@ -211,7 +204,9 @@ class DeliveryFilter:
     def with_absolute_times(self, now: datetime) -> DeliveryFilter:
         """Return a copy with relative bounds resolved against ``now``."""
         return replace(
-            self, since=_to_absolute_time(self.since, now), until=_to_absolute_time(self.until, now)
+            self,
+            since=None if self.since is None else to_absolute_time(self.since, now),
+            until=None if self.until is None else to_absolute_time(self.until, now),
         )
 
     def without_unindexable_bounds(self) -> DeliveryFilter:
@@ -229,8 +224,13 @@ class DeliveryFilter:
         return self if self.state else replace(self, state=(State.DLQ,))
 
 
-def _to_absolute_time(bound: datetime | timedelta | None, now: datetime) -> datetime | None:
+def to_absolute_time(bound: datetime | timedelta, now: datetime) -> datetime:
+    """Return the time that a bound stands for. A timedelta counts back from ``now``."""
     return now - bound if isinstance(bound, timedelta) else bound
+
+
+def _short_hash(text: str) -> str:
+    return base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()[:12]).decode()
 
 
 def _is_time_range_reversed(
@@ -311,23 +311,14 @@ def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
     )
 
 
-def parse_phase(name: str, text: str | None) -> Phase | None:
-    """Parse the name of a delivery's phase, such as ``waiting``."""
-    if text is None:
-        return None
-    phase_by_name = {item.value: item for item in Phase}
-    return _parsed_value_or_raise(
-        name, phase_by_name.get(text), f"one of {' '.join(phase_by_name)}"
-    )
+def _parse_choice(choices: Collection[ParsedT], name: str, text: str) -> ParsedT:
+    chosen = next((each for each in choices if each == text), None)
+    return _parsed_value_or_raise(name, chosen, f"one of {' '.join(map(str, choices))}")
 
 
 def parse_error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
     """Parse error classes."""
-    class_by_name = {item.value: item for item in ErrorClass}
-    expected = f"one of {' '.join(class_by_name)}"
-    return _parse_sorted_unique(
-        texts, lambda text: _parsed_value_or_raise(name, class_by_name.get(text), expected)
-    )
+    return _parse_sorted_unique(texts, lambda text: _parse_choice(list(ErrorClass), name, text))
 
 
 def parse_status_ranges(name: str, texts: Iterable[str]) -> tuple[StatusCodeRange, ...]:
@@ -457,9 +448,7 @@ class FilterParameter:
 
     def parse_values(self, texts: Sequence[str]) -> Any:  # noqa: ANN401 - the field's type
         """Parse the values that were given, or raise InvalidInputError."""
-        if self.is_repeatable:
-            return self.parse(self.name, texts)
-        return self.parse(self.name, texts[0])
+        return self.parse(self.name, texts if self.is_repeatable else texts[0])
 
     def format_value(self, value: object) -> list[str]:
         """Format the value of a ``DeliveryFilter`` field as query parameter values."""
@@ -482,16 +471,6 @@ def _parse_tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
 
 def _parse_event_type_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(check_event_type_globs(texts, field=name, maximum=MAX_VALUES_PER_FILTER)))
-
-
-def _parse_statistic_name(name: str, text: str) -> str:
-    statistic = text if text in FILTERABLE_STATISTIC_NAMES else None
-    return _parsed_value_or_raise(name, statistic, f"one of {' '.join(FILTERABLE_STATISTIC_NAMES)}")
-
-
-def _parse_place(name: str, text: str) -> Place:
-    place = Place(text) if text in DELIVERY_PLACES else None
-    return _parsed_value_or_raise(name, place, f"one of {' '.join(DELIVERY_PLACES)}")
 
 
 def _parse_uuid_param(name: str, text: str) -> UUID:
@@ -526,7 +505,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "phase",
-            parse_phase,
+            partial(_parse_choice, list(Phase)),
             "PHASE",
             "phase",
             f"the current phase: {', '.join(Phase)}",
@@ -623,7 +602,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "account",
-            _parse_place,
+            partial(_parse_choice, DELIVERY_PLACES),
             "PLACE",
             "in the account as",
             "its place in its endpoint's account, such as held or erased",
@@ -654,7 +633,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "counted",
-            _parse_statistic_name,
+            partial(_parse_choice, FILTERABLE_STATISTIC_NAMES),
             "FIGURE",
             "counted as",
             "a figure that counted it between from and to, such as delivered or in_flight",
@@ -696,8 +675,8 @@ class AuditLogFilter:
         )
         value_by_name = {name: value for name, (value,) in values.items()}
         outcome = value_by_name.get("outcome")
-        if outcome is not None and outcome not in AUDIT_OUTCOMES:
-            raise InvalidInputError("outcome", f"outcome must be one of {' '.join(AUDIT_OUTCOMES)}")
+        if outcome is not None:
+            _parse_choice(AUDIT_OUTCOMES, "outcome", outcome)
         return cls(
             actor=parse_search_text("actor", value_by_name.get("actor")),
             action=parse_search_text("action", value_by_name.get("action")),
@@ -721,5 +700,4 @@ class AuditLogFilter:
 
     def fingerprint(self) -> str:
         """Return a short hash that ties cursors to this filter."""
-        canonical = json.dumps(["actions", self.to_params()]).encode()
-        return base64.urlsafe_b64encode(hashlib.sha256(canonical).digest()[:12]).decode()
+        return _short_hash(json.dumps(["actions", self.to_params()]))
