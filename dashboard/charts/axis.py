@@ -15,6 +15,9 @@ TimeIntervalMs = tuple[int, int]
 # An idle period that is cut from the axis is drawn this wide, however long it lasted.
 _BREAK_WIDTH_PERCENT: Final = 5.0
 _MAX_TOTAL_BREAKS_PERCENT: Final = 45.0
+# A period in which no delivery is worked on can be cut if it lasts over this many times the total
+# time in which any is.
+IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 _TARGET_TICK_COUNT: Final = 5
 _MIN_TICK_GAP_PERCENT: Final = 9.0  # keeps the labels of neighbouring ticks from overlapping
 _TICK_SPACING_CHOICES_MS: Final = tuple(
@@ -62,22 +65,13 @@ class WaterfallTimeAxis:
         if not scaled_ms:
             width = 100.0 / len(self._cuts)
         self._percent_per_ms = (100.0 - width * len(self._cuts)) / scaled_ms if scaled_ms else 0.0
-        self._times: list[int] = []
-        self._positions: list[float] = []
-        at = self.start
-        place = 0.0
-        for a, b in [*self._cuts, (self.end, self.end)]:
-            self._map_time_to_position(at, place)
-            place += (a - at) * self._percent_per_ms
-            self._map_time_to_position(a, place)
-            if b > a:
-                place += width
-            at = b
+        self._times = [self.start, *(time for cut in self._cuts for time in cut), self.end]
+        self._positions = [0.0]
+        for n, (a, b) in enumerate(pairwise(self._times)):
+            is_cut = n % 2 and b > a  # intervals to scale and cuts alternate
+            length = width if is_cut else (b - a) * self._percent_per_ms
+            self._positions.append(self._positions[-1] + length)
         self._break_width = width
-
-    def _map_time_to_position(self, time: int, place: float) -> None:
-        self._times.append(time)
-        self._positions.append(place)
 
     def x_percent(self, time: int) -> float:
         """Return the position of a time, in percent."""
@@ -132,8 +126,7 @@ class WaterfallTimeAxis:
 
     def _tick_candidates(self, step: int) -> Iterator[int]:
         """Yield the start of each uncut interval and the multiples of ``step`` in it."""
-        ends = [self.start, *(each for cut in self._cuts for each in cut), self.end]
-        for a, b in list(pairwise(ends))[::2]:
+        for a, b in list(pairwise(self._times))[::2]:
             if b > a:
                 yield a
             yield from range((a // step + 1) * step, b, step)

@@ -74,9 +74,6 @@ ATTEMPT_OUTCOME_LABELS: Final = {
 }
 _PORTAL_OUTCOME_LABELS: Final = ATTEMPT_OUTCOME_LABELS | {"dead": "failed for good"}
 PERCENTILE_LABELS: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
-RETRY_SERIES_LABELS: Final[Mapping[str, str]] = {"retries": "retry rate"}
-BACKLOG_SERIES_LABELS: Final[Mapping[str, str]] = {"backlog": "backlog"}
-
 TIMELINE_SEGMENT_LABELS: Final[Mapping[str, str]] = {
     kind: presentation.TIMELINE_SEGMENT_STYLES[kind].label.capitalize()
     for kind in SegmentKind
@@ -238,7 +235,7 @@ class PeriodCharts:
                 (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
                 for (at, _), size in zip(self.metrics_time_series.steps, sizes, strict=True)
             ],
-            keys=BACKLOG_SERIES_LABELS,
+            keys={"backlog": "backlog"},
             step=self._period.step,
             scale=lines_and_bars.linear_scale(max([*sizes, *earlier_sizes]), write=format_count),
             write=format_count,
@@ -286,7 +283,7 @@ class PeriodCharts:
             rates += earlier.non_null_values
         return lines_and_bars.lay_out_line_chart(
             [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
-            keys=RETRY_SERIES_LABELS,
+            keys={"retries": "retry rate"},
             step=self._period.step,
             scale=lines_and_bars.linear_scale(
                 max([0.1, *rates]), write=lambda share: f"{100 * share:.0f} %"

@@ -2,30 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Final
 from uuid import UUID
 
 from fencepost.dashboard.charts.axis import (
+    IDLE_RATIO_FOR_AXIS_BREAK,
     AxisBreak,
     TimeIntervalMs,
     WaterfallTick,
     WaterfallTimeAxis,
     subtract_intervals,
 )
-from fencepost.dashboard.charts.waterfall import finished_segment_colour
+from fencepost.dashboard.charts.waterfall import IDLE_SEGMENT_KINDS, finished_segment_colour
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
-
-_IDLE_SEGMENT_KINDS: Final = frozenset(
-    {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD}
-)
-# A period in which no delivery is worked on can be shortened on the time axis if it lasts over this
-# many times the total time in which any is.
-_IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,71 +69,52 @@ def lay_out_delivery_strips(
     """
     origins = [each.origin for each in timelines.values() if each.origin is not None]
     origin = min(origins, default=None)
-    offset_segments = {
-        id_: [
-            (_timeline_start_offset_ms(timeline, origin), segment) for segment in timeline.segments
-        ]
-        for id_, timeline in timelines.items()
-    }
-    spans = [
-        (offset + segment.start_ms, offset + segment.end_ms, segment)
-        for segments in offset_segments.values()
-        for offset, segment in segments
-        if segment.kind is not SegmentKind.PARKED
-    ]
-    end = max((stop for _, stop, _ in spans), default=1)
-    parked, idle = _parked_and_idle_periods(spans, end)
+    shown = {id_: _unparked_segments_from(origin, each) for id_, each in timelines.items()}
+    segments = [segment for each in shown.values() for segment in each]
+    end = max((each.end_ms for each in segments), default=1)
+    parked = _gaps_between(segments, end)
+    active = [each for each in segments if each.kind not in IDLE_SEGMENT_KINDS]
+    idle = _gaps_worth_axis_break(_gaps_between(active, end), end)
     cuts = idle if is_compressed else parked
     axis = WaterfallTimeAxis(0, end, cuts)
     return EventDeliveriesChart(
-        of={
-            id_: _lay_out_strip(timelines[id_], segments, axis)
-            for id_, segments in offset_segments.items()
-        },
+        of={id_: _lay_out_strip(timelines[id_], each, axis) for id_, each in shown.items()},
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.breaks),
         can_compress=idle != parked,
-        is_open=any(segment.is_open for *_, segment in spans),
+        is_open=any(segment.is_open for segment in segments),
     )
 
 
-def _parked_and_idle_periods(
-    spans: Sequence[tuple[int, int, Segment]], end: int
-) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-    """Return when all deliveries are parked, and the long periods in which all wait."""
-    alive = [(start, stop) for start, stop, _ in spans]
-    active = [
-        (start, stop) for start, stop, segment in spans if segment.kind not in _IDLE_SEGMENT_KINDS
-    ]
-    parked = list(subtract_intervals([(0, end)], alive)) if alive else []
-    idle = (
-        list(_gaps_worth_axis_break(subtract_intervals([(0, end)], active), end)) if active else []
-    )
-    return parked, idle
-
-
-def _timeline_start_offset_ms(timeline: Timeline, origin: datetime | None) -> int:
+def _unparked_segments_from(origin: datetime | None, timeline: Timeline) -> list[Segment]:
+    """Return the segments to draw, with their starts measured from the chart's ``origin``."""
     if timeline.origin is None or origin is None:
-        return 0
-    return (timeline.origin - origin) // timedelta(milliseconds=1)
+        return []
+    offset = (timeline.origin - origin) // timedelta(milliseconds=1)
+    return [
+        replace(each, start_ms=offset + each.start_ms)
+        for each in timeline.segments
+        if each.kind is not SegmentKind.PARKED
+    ]
 
 
-def _gaps_worth_axis_break(gaps: Iterator[TimeIntervalMs], end: int) -> Iterator[TimeIntervalMs]:
+def _gaps_between(segments: Sequence[Segment], end: int) -> list[TimeIntervalMs]:
+    busy = [(each.start_ms, each.end_ms) for each in segments]
+    return list(subtract_intervals([(0, end)], busy)) if busy else []
+
+
+def _gaps_worth_axis_break(gaps: Sequence[TimeIntervalMs], end: int) -> list[TimeIntervalMs]:
     """Return the gaps that are long enough to dwarf everything else."""
-    candidates = list(gaps)
-    busy = max(1, end - sum(stop - start for start, stop in candidates))
-    return (gap for gap in candidates if gap[1] - gap[0] > _IDLE_RATIO_FOR_AXIS_BREAK * busy)
+    busy = max(1, end - sum(stop - start for start, stop in gaps))
+    return [gap for gap in gaps if gap[1] - gap[0] > IDLE_RATIO_FOR_AXIS_BREAK * busy]
 
 
 def _lay_out_strip(
-    timeline: Timeline, segments: list[tuple[int, Segment]], axis: WaterfallTimeAxis
+    timeline: Timeline, segments: Sequence[Segment], axis: WaterfallTimeAxis
 ) -> DeliveryTimelineStrip:
     marks = []
-    for offset, segment in segments:
-        if segment.kind is SegmentKind.PARKED:
-            continue
-        start = offset + segment.start_ms
-        x = axis.x_percent(start)
+    for segment in segments:
+        x = axis.x_percent(segment.start_ms)
         label = presentation.timeline_segment_label(segment)
         duration_text = presentation.format_duration_ms(segment.duration_ms)
         suffix = " so far" if segment.is_open else ""
@@ -148,8 +122,8 @@ def _lay_out_strip(
             kind=segment.kind,
             look=presentation.TIMELINE_SEGMENT_STYLES[segment.kind],
             x=x,
-            width=round(axis.x_percent(start + segment.duration_ms) - x, 3),
-            start_ms=start,
+            width=round(axis.x_percent(segment.end_ms) - x, 3),
+            start_ms=segment.start_ms,
             duration_ms=segment.duration_ms,
             title=f"{label} {duration_text}{suffix}",
             end=presentation.attempt_outcome_style(timeline.row_that_ended_segment(segment)),

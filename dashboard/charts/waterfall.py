@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from fencepost.dashboard.charts.axis import (
+    IDLE_RATIO_FOR_AXIS_BREAK,
     AxisBreak,
     TimeIntervalMs,
     WaterfallTick,
@@ -26,25 +27,20 @@ from fencepost.deliveries.explanation import (
     describe_trail_row,
     format_time_offset,
 )
-from fencepost.deliveries.states import Fact, State
-from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
+from fencepost.deliveries.states import HELD, Fact, State
+from fencepost.deliveries.timeline import AWAITING_CLAIM_KINDS, Segment, SegmentKind, Timeline
 from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from_event_host
 
-_IDLE_SEGMENT_KINDS: Final = frozenset(
+IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
-# A period in which the delivery is not worked on can be shortened on the time axis if it lasts over
-# this many times the total time in which it is.
-_IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 _MIN_VISIBLE_WIDTH_PERCENT: Final = (
     0.4  # percent (about three pixels); a narrower bar is hard to see
 )
 _AXIS_HEADROOM_FRACTION: Final = 0.06
 _MIN_AXIS_HEADROOM_MS: Final = 4_000
-_AWAITING_CLAIM_SEGMENT_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_SEGMENT_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
 _LEASED_OR_FENCED_KINDS: Final = _LEASED_SEGMENT_KINDS | {SegmentKind.FENCED}
-_LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_ACTION_STATES: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
 _MAX_UNCOLLAPSED_STAGES: Final = 40
 _FIRST_STAGES_SHOWN = 4
@@ -136,9 +132,7 @@ def lay_out_waterfall(
     segments = [segment for stage in stages for _, segment in stage.segments]
     axis = _build_time_axis(segments, is_compressed=is_compressed)
     growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
-    row_stages: Sequence[TimelineStage | CollapsedStages] = stages
-    if not is_whole:
-        row_stages = list(collapse_middle_stages(stages))
+    row_stages = stages if is_whole else list(collapse_middle_stages(stages))
     return Waterfall(
         rows=tuple(_lay_out_stage_rows(timeline, row_stages, axis)),
         ticks=tuple(axis.ticks),
@@ -153,7 +147,7 @@ def lay_out_waterfall(
 def _needs_axis_breaks(segments: Sequence[Segment], axis: WaterfallTimeAxis) -> bool:
     """Return whether an active bar is too narrow to read, and an idle period could be cut."""
     narrowest = _MIN_VISIBLE_WIDTH_PERCENT * (axis.end - axis.start)
-    active = (each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS)
+    active = (each for each in segments if each.kind not in IDLE_SEGMENT_KINDS)
     has_sliver = any(100 * each.duration_ms < narrowest for each in active)
     return has_sliver and bool(_idle_intervals_to_shorten(segments, is_compressed=True))
 
@@ -184,14 +178,12 @@ def _idle_intervals_to_shorten(
     segments: Sequence[Segment], *, is_compressed: bool
 ) -> list[TimeIntervalMs]:
     """Return the idle intervals to shorten, in order, except where a fenced worker was running."""
-    active = [
-        each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
-    ]
-    min_idle_ms = _IDLE_RATIO_FOR_AXIS_BREAK * max(1, sum(each.duration_ms for each in active))
+    active = [each for each in segments if each.kind not in IDLE_SEGMENT_KINDS and each.duration_ms]
+    min_idle_ms = IDLE_RATIO_FOR_AXIS_BREAK * max(1, sum(each.duration_ms for each in active))
     idle = [
         (each.start_ms, each.end_ms)
         for each in segments
-        if each.kind in _IDLE_SEGMENT_KINDS
+        if each.kind in IDLE_SEGMENT_KINDS
         and each.duration_ms
         and (
             _always_gets_axis_break(each)
@@ -231,13 +223,10 @@ def _lay_out_bar(
     timeline: Timeline, index: int, segment: Segment, axis: WaterfallTimeAxis
 ) -> SegmentBar:
     x = axis.x_percent(segment.start_ms)
-    ending = timeline.row_that_ended_segment(segment)
     began = timedelta(milliseconds=segment.start_ms)
-    end_icon: StateStyle | None
+    end_icon = presentation.attempt_outcome_style(timeline.row_that_ended_segment(segment))
     if segment.kind is SegmentKind.FENCED:
         end_icon = presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
-    else:
-        end_icon = presentation.attempt_outcome_style(ending)
     return SegmentBar(
         key=f"bar-{index}",
         segment=segment,
@@ -312,7 +301,7 @@ def split_into_stages(timeline: Timeline) -> list[TimelineStage]:
             stage.worker_id = segment.worker_id
             stage.fencing_token = segment.fencing_token
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
-        if segment.kind in _LEASED_SEGMENT_KINDS | _AWAITING_CLAIM_SEGMENT_KINDS:
+        if segment.kind in _LEASED_SEGMENT_KINDS | AWAITING_CLAIM_KINDS:
             stage.title, stage.look, stage.outcome = _describe_attempt_outcome(segment, ending)
         if not ending:
             continue
@@ -334,7 +323,7 @@ def _operator_or_lost_worker_stage(
         return _replay_or_discard_stage(timeline, ending)
     lease = (ending.worker_id or "", ending.fencing_token or 0)
     if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in fenced_leases:
-        return _lost_worker_stage(segment)
+        return _stage_without_lease(segment, "never reported back", act_ms=segment.end_ms)
     return None
 
 
@@ -343,10 +332,7 @@ def _segment_continues_stage(stage: TimelineStage, segment: Segment) -> bool:
     if segment.kind not in _LEASED_SEGMENT_KINDS or not stage.segments:
         return False
     before = stage.segments[-1][1]
-    return (
-        before.kind in _AWAITING_CLAIM_SEGMENT_KINDS | _LEASED_SEGMENT_KINDS
-        and before.outcome in _LEASED_STATES
-    )
+    return before.kind in AWAITING_CLAIM_KINDS | _LEASED_SEGMENT_KINDS and before.outcome in HELD
 
 
 def _new_stage_for_segment(timeline: Timeline, segment: Segment) -> TimelineStage:
@@ -370,15 +356,9 @@ def _new_stage_for_segment(timeline: Timeline, segment: Segment) -> TimelineStag
             is_dead = states.get(seq) == State.DLQ and states.get(seq - 1) != Fact.DISCARDED
             stage.title = "Dead letter" if is_dead else "Closed"
         case SegmentKind.FENCED:
-            stage.title = f"{segment.worker_id} without its lease"
-            stage.is_lane = True
-            stage.worker_id = segment.worker_id
-            stage.fencing_token = segment.fencing_token
-            stage.look = presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
             if segment.outcome == "heartbeat":
-                stage.outcome = "detected the lost lease"
-            else:
-                stage.outcome = f"{segment.outcome} refused"
+                return _stage_without_lease(segment, "detected the lost lease")
+            return _stage_without_lease(segment, f"{segment.outcome} refused")
         case _:
             pass
     return stage
@@ -450,15 +430,17 @@ def _replay_or_discard_stage(timeline: Timeline, row: TrailRow) -> TimelineStage
     return TimelineStage(look.label.capitalize(), look, note=describe_trail_row(row), act_ms=at)
 
 
-def _lost_worker_stage(segment: Segment) -> TimelineStage:
+def _stage_without_lease(
+    segment: Segment, outcome: str, act_ms: int | None = None
+) -> TimelineStage:
     return TimelineStage(
         f"{segment.worker_id} without its lease",
         presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
-        outcome="never reported back",
+        outcome=outcome,
         attempt=segment.attempt,
         worker_id=segment.worker_id,
         fencing_token=segment.fencing_token,
-        act_ms=segment.end_ms,
+        act_ms=act_ms,
         is_lane=True,
     )
 

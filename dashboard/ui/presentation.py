@@ -16,6 +16,7 @@ from fencepost.deliveries.explanation import (
     FENCED_OUT_LABEL,
     describe_wait_reason,
     format_duration,
+    format_sending_limits,
 )
 from fencepost.deliveries.reasons import REASON_BY_CODE, WORDING_BY_WAIT
 from fencepost.deliveries.states import HELD, Fact, State
@@ -203,8 +204,7 @@ def format_throughput(number: float) -> str:
 
 def format_tenant_limits(tenant: Tenant) -> str:
     """Format a tenant's limits: ``5 per second, 20 in flight``."""
-    limits = {"per second": tenant.rate_limit_per_second, "in flight": tenant.max_in_flight}
-    return ", ".join(f"{value:,.9g} {unit}" for unit, value in limits.items() if value) or "none"
+    return format_sending_limits(tenant.rate_limit_per_second, tenant.max_in_flight) or "none"
 
 
 def format_percent_change(percentage: float) -> str:

@@ -21,6 +21,7 @@ from fencepost.deliveries.reasons import (
     EffectOnDelivery,
     reason_for_code,
 )
+from fencepost.deliveries.retry import format_status_with_phrase
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline, WaitReason
 from fencepost.models import (
@@ -188,7 +189,7 @@ def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tupl
         )
     if delivery.is_discarded:
         note = reason.removeprefix("discarded").removeprefix(": ")
-        state = f"An operator discarded it: {note}." if note else "An operator discarded it."
+        state = f"An operator discarded it{_after_colon(note)}."
         return state, "Nothing more: it is not sent again, and bulk replays skip it."
     last_outcome = delivery.last_status or delivery.last_error
     outcome = (
@@ -327,10 +328,10 @@ def _why_not_claimed(context: SendingConditions) -> str:
             f"{context.backlog}"
         )
     limits = {
-        "subscription": _format_rate_and_concurrency(
+        "subscription": format_sending_limits(
             subscription.rate_limit_per_second, subscription.max_in_flight
         ),
-        "tenant": _format_rate_and_concurrency(context.tenant_rate, context.tenant_max_in_flight),
+        "tenant": format_sending_limits(context.tenant_rate, context.tenant_max_in_flight),
     }
     limit_clauses = [
         f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
@@ -340,13 +341,10 @@ def _why_not_claimed(context: SendingConditions) -> str:
     return "The next worker with a free slot claims it."
 
 
-def _format_rate_and_concurrency(rate: float | None, max_in_flight: int | None) -> str:
-    limits = []
-    if rate is not None:
-        limits.append(f"{rate:g} per second")
-    if max_in_flight is not None:
-        limits.append(f"{max_in_flight} in flight")
-    return ", ".join(limits)
+def format_sending_limits(rate: float | None, max_in_flight: int | None) -> str:
+    """Format the limits that are set: ``5 per second, 20 in flight``."""
+    limits = {"per second": rate, "in flight": max_in_flight}
+    return ", ".join(f"{value:,.9g} {unit}" for unit, value in limits.items() if value)
 
 
 def _no_worker_caveat(context: SendingConditions) -> str:
@@ -436,8 +434,7 @@ def _summarize_failed_attempts(timeline: Timeline) -> Iterator[str]:
         suffix = _error_message_suffix(newest[name])
         yield f"{_format_attempt_numbers(numbers)} ended with {name}{unsent_note}{suffix}."
     for name, row in unsent.items():
-        why = f": {row.error_message}" if row.error_message else ""
-        yield f"No request was sent because of {name}{why}."
+        yield f"No request was sent because of {name}{_after_colon(row.error_message)}."
 
 
 def _error_message_suffix(row: TrailRow) -> str:
@@ -542,16 +539,18 @@ def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
 
 
 def format_trail(rows: Sequence[TrailRow], fenced: Sequence[FencedWrite]) -> list[str]:
-    """Format a trail as one line per row or refused write, in time order."""
+    """Format each row or refused write as ``[mm:ss.mmm] STATE - what happened``, in time order."""
     if not rows:
         return []
     origin = rows[0].created_at
     lines = []
     for entry, before in interleave_fenced_writes(rows, fenced):
         if isinstance(entry, TrailRow):
-            lines.append(format_trail_row(entry, origin, before=before))
+            text = describe_trail_row(entry, before=before)
+            lines.append(_format_trail_line(entry.created_at - origin, entry.state, text))
         else:
-            lines.append(format_fenced_write(entry, origin))
+            text = describe_fenced_write(entry)
+            lines.append(_format_trail_line(entry.noted_at - origin, FENCED_OUT_LABEL, text))
     return lines
 
 
@@ -567,23 +566,6 @@ def interleave_fenced_writes(
         yield row, before
         before = row
     yield from ((write, before) for write in pending_writes)
-
-
-def format_trail_row(row: TrailRow, origin: datetime, *, before: TrailRow | None = None) -> str:
-    """Format a trail row as ``[mm:ss.mmm] STATE - what happened``.
-
-    Times are relative to ``origin``. The previous row, ``before``, explains a RETRIED row.
-    """
-    return _format_trail_line(
-        row.created_at - origin, row.state, describe_trail_row(row, before=before)
-    )
-
-
-def format_fenced_write(write: FencedWrite, origin: datetime) -> str:
-    """Format a refused write like a trail row."""
-    return _format_trail_line(
-        write.noted_at - origin, FENCED_OUT_LABEL, describe_fenced_write(write)
-    )
 
 
 def format_time_offset(offset: timedelta) -> str:
@@ -687,7 +669,7 @@ def _describe_failure_row(row: TrailRow, detail: Mapping[str, object]) -> str:
             else ""
         )
         return f"Endpoint returned HTTP {answer}{_latency_suffix(row)}{asked}"
-    why = f": {row.error_message}" if row.error_message else ""
+    why = _after_colon(row.error_message)
     if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
         return f"{ErrorClass.TOKEN_UNAVAILABLE}, so no request was sent{why}"
     return f"{detail.get('class') or 'failed'}{why}{_latency_suffix(row)}"
@@ -706,7 +688,8 @@ def _describe_retried(detail: Mapping[str, object], before: TrailRow | None) -> 
 
 
 def _describe_delivered(row: TrailRow, _: Mapping[str, object]) -> str:
-    text = f"HTTP {_format_http_status(row.http_status_code)}{_latency_suffix(row)}"
+    status = row.http_status_code and format_status_with_phrase(row.http_status_code)
+    text = f"HTTP {status}{_latency_suffix(row)}"
     if not row.error_message:
         return text
     if row.did_receiver_close_early:
@@ -716,13 +699,6 @@ def _describe_delivered(row: TrailRow, _: Mapping[str, object]) -> str:
 
 def _latency_suffix(row: TrailRow) -> str:
     return "" if row.latency_ms is None else f" (latency {row.latency_ms} ms)"
-
-
-def _format_http_status(code: int | None) -> str:
-    try:
-        return f"{code} {HTTPStatus(code or 0).phrase}"
-    except ValueError:  # the status code has no standard reason phrase
-        return str(code)
 
 
 def _describe_dead_lettered(_: TrailRow, detail: Mapping[str, object]) -> str:
@@ -749,18 +725,18 @@ def _describe_replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
         return "Retry brought forward: the endpoint is back"
     bulk = f" in replay {detail['replay_id']}" if detail.get("replay_id") else ""
     operator = detail.get("operator") or row.worker_id
-    return f"Replayed by {operator}{bulk}{_reason_suffix_from_detail(detail)}"
+    return f"Replayed by {operator}{bulk}{_after_colon(detail.get('reason'))}"
 
 
 def _describe_discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
     if "condition" in detail:
         return f"Left out by the filter: {detail['condition']} is false"
     operator = detail.get("operator") or row.worker_id
-    return f"Discarded by {operator}{_reason_suffix_from_detail(detail)}"
+    return f"Discarded by {operator}{_after_colon(detail.get('reason'))}"
 
 
-def _reason_suffix_from_detail(detail: Mapping[str, object]) -> str:
-    return f": {detail['reason']}" if detail.get("reason") else ""
+def _after_colon(text: object) -> str:
+    return f": {text}" if text else ""
 
 
 _DESCRIBER_BY_STATE: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]], str]]] = {

@@ -176,7 +176,7 @@ _FACT_ROW_STATES: Final = frozenset(Fact)
 _SEGMENT_KINDS_WITH_WORKER: Final = frozenset(
     {SegmentKind.INGEST, SegmentKind.PREPARING, SegmentKind.IN_FLIGHT}
 )
-_WAITING_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
+AWAITING_CLAIM_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _KINDS_WITHOUT_ATTEMPT: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
 
 
@@ -228,14 +228,13 @@ def build_timeline(
         for span in earlier_spans:
             segment_list.append_ending_at(_begin_segment(row, span.kind, attempts), span.end)
         segment = _begin_segment(row, last.kind, attempts)
-        if ending is None:
-            if last.kind is SegmentKind.HELD and waited_for != WaitReason.PAUSED:
-                segment = replace(segment, waited_for=waited_for)
-            segment_list.append_ending_at(
-                _mark_wait_caused_by_tenant(segment, is_held=is_tenant_paused), now, is_open=True
+        if last.kind in AWAITING_CLAIM_KINDS:
+            segment = _add_cause_of_wait(
+                segment, ending, waited_for, is_tenant_paused=is_tenant_paused
             )
-        else:
-            _end_segment_at_row(segment_list, segment, ending, waited_for)
+        segment_list.append_ending_at(
+            segment, end, outcome=ending and ending.state, is_open=ending is None
+        )
     if excerpt is not None:
         fenced_writes = _fenced_writes_of_rows(rows, fenced_writes)
     return Timeline(
@@ -247,21 +246,18 @@ def build_timeline(
     )
 
 
-def _end_segment_at_row(
-    segment_list: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
-) -> None:
-    segment = _mark_wait_caused_by_tenant(segment, is_held="tenant_wait" in (ending.detail or {}))
-    reason = waited_for if segment.kind in _WAITING_KINDS else None
-    segment_list.append_ending_at(
-        segment, ending.created_at, outcome=ending.state, waited_for=reason
+def _add_cause_of_wait(
+    segment: Segment, ending: TrailRow | None, waited_for: str | None, *, is_tenant_paused: bool
+) -> Segment:
+    """Note what a wait was for, and whether the tenant's pause or limits caused it."""
+    if ending is not None:
+        return replace(
+            segment, waited_for=waited_for, is_tenant_wait="tenant_wait" in (ending.detail or {})
+        )
+    is_deferred = segment.kind is SegmentKind.HELD and waited_for != WaitReason.PAUSED
+    return replace(
+        segment, waited_for=waited_for if is_deferred else None, is_tenant_wait=is_tenant_paused
     )
-
-
-def _mark_wait_caused_by_tenant(segment: Segment, *, is_held: bool) -> Segment:
-    """Mark a wait that the tenant's pause or limits caused, rather than the subscription's."""
-    if is_held and segment.kind in _WAITING_KINDS:
-        return replace(segment, is_tenant_wait=True)
-    return segment
 
 
 def _fenced_writes_of_rows(

@@ -12,6 +12,7 @@ from fencepost.deliveries.explanation import (
     Explanation,
     describe_failures_and_delays,
     explain_delivery,
+    format_sending_limits,
     is_held_by_pause,
     why_not_sendable,
 )
@@ -279,3 +280,7 @@ def test_releases_and_replays_are_listed_as_causes() -> None:
         "Replayed by user al: key is back.",
     ]
     assert explained(trail, 701, of={"next_attempt_at": at(700)}).state == "user al replayed it."
+
+
+def test_limits_have_thousands_separators_as_on_a_tenants_page():
+    assert format_sending_limits(2500.5, 1000) == "2,500.5 per second, 1,000 in flight"

@@ -14,7 +14,6 @@ from fencepost.deliveries.explanation import (
     format_duration,
     format_time_offset,
     format_trail,
-    format_trail_row,
 )
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import FencedWrite, TrailRow
@@ -161,7 +160,7 @@ def test_every_state_has_a_description_even_without_detail(state: str) -> None:
 
 @given(text=st.text())
 def test_formatted_row_has_no_line_breaks_or_terminal_controls(text: str) -> None:
-    line = format_trail_row(row(0, "FAILED", text, error=text, failure=text), ORIGIN)
+    (line,) = format_trail([row(0, "FAILED", text, error=text, failure=text)], [])
     assert line.splitlines() == [line]
     assert line.encode()
     assert not set(line) & set("\0\x1b\x7f\x9b\u202e\u2066")
