@@ -26,7 +26,11 @@ from fencepost.dashboard.db.database import (
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import is_path_under, is_portal_request, reword_for_portal
 from fencepost.dashboard.ui import layout, window
-from fencepost.dashboard.ui.htmx import VARY_HEADER_VALUE, is_htmx_fragment_request
+from fencepost.dashboard.ui.htmx import (
+    VARY_HEADER_VALUE,
+    current_browser_url,
+    is_htmx_fragment_request,
+)
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -170,14 +174,8 @@ def _unauthorized_response() -> Response:
 
 
 def _redirect_to_login() -> Response:
-    if is_htmx_fragment_request():
-        response = make_response("", 401)
-        response.headers["HX-Redirect"] = login_url()
-    else:
-        response = make_response("", 302)
-        response.headers["Location"] = login_url()
-    response.headers["Vary"] = VARY_HEADER_VALUE
-    return response
+    status, header = (401, "HX-Redirect") if is_htmx_fragment_request() else (302, "Location")
+    return make_response("", status, {header: login_url(), "Vary": VARY_HEADER_VALUE})
 
 
 def _handle_http_error(error: HTTPException) -> Response:
@@ -263,10 +261,8 @@ def safe_redirect_path(target: str | None, root: str = "") -> str:
 def login_url() -> str:
     """Return a login URL that leads back to the current page, never to a fragment or a POST."""
     root = request.script_root
-    browser_url = request.headers.get("HX-Current-URL")
-    if browser_url is not None:
-        parts = urlsplit(browser_url)
-        return_path = f"{parts.path}?{parts.query}" if parts.query else parts.path
+    if "HX-Current-URL" in request.headers:
+        return_path = current_browser_url()
     elif request.method == "GET":
         return_path = auth.current_page_url()
     else:

@@ -73,7 +73,7 @@ def render_list_and_push_url(template: str, *, url: str, **context: Any) -> Resp
     if (
         is_htmx_fragment_request()
         and swap_target_element_id() != "modal-body"
-        and url != _current_browser_url()
+        and url != current_browser_url()
     ):
         response.headers["HX-Push-Url"] = url
     return response
@@ -174,6 +174,7 @@ def _render_template_block(template: str, block: str, context: dict[str, Any]) -
     return "".join(page.blocks[block](page.new_context(values)))
 
 
-def _current_browser_url() -> str:
+def current_browser_url() -> str:
+    """Return the path and query of the page from which htmx sent this request."""
     parts = urlsplit(request.headers.get("HX-Current-URL", ""))
     return f"{parts.path}?{parts.query}" if parts.query else parts.path

@@ -142,43 +142,37 @@ class NavigationBarData:
 def init_app(app: Flask) -> None:
     """Register the template globals and context."""
     app.jinja_env.finalize = _escape_bidi_and_surrogates
-    app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain_text)
-    app.jinja_env.globals["present"] = presentation
-    app.jinja_env.globals["count_with_noun"] = format_count_with_noun
-    app.jinja_env.globals["version"] = __version__
-    app.jinja_env.globals.update(max_name=MAX_SUBSCRIPTION_NAME_LENGTH, max_url=MAX_URL_CHARACTERS)
+    app.jinja_env.filters.update(
+        markdown=markdown.as_html, plain=markdown.as_plain_text, type_name=event_type_display_name
+    )
     app.jinja_env.globals.update(
+        present=presentation,
+        count_with_noun=format_count_with_noun,
+        version=__version__,
+        max_name=MAX_SUBSCRIPTION_NAME_LENGTH,
+        max_url=MAX_URL_CHARACTERS,
         portal=is_portal_request,
         site_root=portal_or_dashboard_path,
         word=portal_or_dashboard_noun,
         logo=_logo_url,
-    )
-    app.jinja_env.globals.update(
-        all_nodes=current_fleet, nodes_unreachable=fleet.unreachable_node_names
-    )
-    app.jinja_env.globals.update(
+        all_nodes=current_fleet,
+        nodes_unreachable=fleet.unreachable_node_names,
         picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,
         full_name_of=qualified_subscription_name,
         warn_of_lookalike_tenant=warn_of_lookalike_tenant,
-    )
-    app.jinja_env.globals.update(framed=is_in_iframe, way_back=portal_return_url)
-    app.jinja_env.globals.update(
+        framed=is_in_iframe,
+        way_back=portal_return_url,
         stage_look=incidents.incident_status_badge,
         cause_of=incidents.describe_last_failure,
         lasted=incidents.format_failure_duration,
-    )
-    app.jinja_env.globals.update(
         first_event=first_steps.example_publish_urls,
         has_practice=first_steps.is_practice_receiver_offered,
         is_practice=first_steps.sends_to_practice_receiver,
         practice_status=first_steps.practice_receiver_http_status,
         practice_statuses=practice.OUTCOME_BY_HTTP_STATUS,
-    )
-    app.jinja_env.filters["type_name"] = event_type_display_name
-    app.jinja_env.globals["asset"] = _asset_url
-    app.jinja_env.globals["query_string"] = partial(
-        urlencode, doseq=True, safe="/", quote_via=quote
+        asset=_asset_url,
+        query_string=partial(urlencode, doseq=True, safe="/", quote_via=quote),
     )
     # Load the macro files last: each sees only the Jinja globals defined before it.
     for name, template in _JINJA_MACRO_FILES.items():

@@ -142,7 +142,8 @@ def read_delivery_list_page(
     names = subscription_names_by_id({*scope.sub, *(row.subscription_id for row in page.rows)})
     chips: Sequence[FilterChip] = []
     if not is_default_window:
-        query = {**_params_without_default_window(params, default_window), **preserved_params}
+        all_time = {"from": [""]} if default_window else {}
+        query = {**(params or all_time), **preserved_params}
         chips = active_filter_chips(endpoint, params, names, preserved_params)
     if limit != rows_per_page():
         query["limit"] = limit
@@ -211,13 +212,6 @@ def _fetch_delivery_page(
         before=None if is_from_end else read(before, field="before"),
         is_from_end=is_from_end,
     )
-
-
-def _params_without_default_window(
-    params: Mapping[str, list[str]], default_window: timedelta | None
-) -> Mapping[str, Any]:
-    """Return a filter's parameters, or ``from=`` if it has none, to bypass the default window."""
-    return {"from": [""]} if default_window and not params else params
 
 
 def _partial_scan_cutoff_time(page: Page[Delivery], limit: int) -> datetime | None:

@@ -228,8 +228,6 @@ def build_incident_timeline(
         *builder.entries_for_config_edits(),
         *builder.failure_entries(),
         *builder.entries_from_stored_history(),
-    ]
-    entries += [
         *builder.entries_for_emails(),
         *builder.entries_for_replays(),
         *builder.entries_for_given_up(),
