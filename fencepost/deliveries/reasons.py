@@ -589,13 +589,3 @@ WORDING_BY_WAIT: Final[Mapping[str, WaitWording]] = {
     "hold": WaitWording("a hold to be released", "on hold", is_deferral=True),
 }
 """A row for each ``timeline.WaitReason``. The trail stores these codes, and health has its own."""
-
-
-def reasons_as_markdown() -> str:
-    """Render all reasons as a Markdown table for the documentation."""
-    lines = ["| Reason | Meaning | Whose | The delivery | Alert |", "|---|---|---|---|---|"]
-    lines += [
-        f"| `{each.code}` | {each.detail} | {each.whose} | {each.end} | `{each.alert}` |"
-        for each in _ALL_REASONS
-    ]
-    return "\n".join(lines)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
+from delivery_tables import as_mermaid
 
 from fencepost.deliveries.states import (
     CAUSES,
@@ -14,7 +15,6 @@ from fencepost.deliveries.states import (
     WAITING,
     Cause,
     State,
-    as_mermaid,
     causes_from,
     legal_moves,
     move,
