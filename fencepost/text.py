@@ -157,6 +157,16 @@ def format_timestamp(moment: datetime) -> str:
     return text.replace("+00:00", "Z")
 
 
+def format_utc_minute(moment: datetime) -> str:
+    """Format an aware datetime for a sentence: ``2026-11-30 16:53 UTC``."""
+    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def capitalize_first(text: str) -> str:
+    """Begin a text with a capital. Unlike ``str.capitalize``, leave the rest as it is."""
+    return text[:1].upper() + text[1:]
+
+
 def quote_tenant_for_url_path(tenant: str) -> str:
     """Quote a tenant's id for a URL's path.
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import api_examples
 import api_reference
+import delivery_tables
 import public_interface
 import reference_tables as tables
 import schema_files
@@ -30,7 +31,6 @@ from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views.probes import MetricsCollector
-from fencepost.deliveries import reasons, states
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.receiver import Inbox
@@ -84,17 +84,17 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
     "docs/guides/receiving.md": {"inbox": lambda: f"```sql\n{Inbox.ddl}\n```"},
     "docs/reference/api/README.md": {"operations": api_reference.contents},
     "docs/reference/architecture.md": {
-        "states": lambda: f"```mermaid\n{states.as_mermaid()}\n```",
-        "causes": states.causes_as_markdown,
+        "states": lambda: f"```mermaid\n{delivery_tables.as_mermaid()}\n```",
+        "causes": delivery_tables.causes,
     },
     "docs/reference/commands.md": {"commands": tables.commands},
     "docs/reference/errors.md": {
-        "states": states.states_as_markdown,
+        "states": delivery_tables.states,
         "dead": tables.dead_reasons,
         "codes": tables.codes,
     },
     "docs/reference/events.md": {"alerts": tables.alert_events, "notices": tables.notice_events},
-    "docs/reference/health.md": {"reasons": reasons.reasons_as_markdown},
+    "docs/reference/health.md": {"reasons": delivery_tables.reasons},
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
     "docs/reference/python.md": {"client": tables.client_methods},

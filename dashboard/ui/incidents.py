@@ -38,6 +38,7 @@ from fencepost.health.story import (
 )
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
+from fencepost.text import capitalize_first
 
 _BADGES_BY_STAGE: Final[Mapping[IncidentStage, StateStyle]] = {
     IncidentStage.FAILING: StateStyle("Open", "bad", "failing"),
@@ -308,7 +309,7 @@ def _suggest_endpoint_fix(report: IncidentReport) -> str:
             incident.status, incident.cause, failure and failure.message
         )
     reason = reason_for_code(incident.cause)
-    return f"{reason.detail[0].upper()}{reason.detail[1:]}: {reason.advice_for_operator}."
+    return f"{capitalize_first(reason.detail)}: {reason.advice_for_operator}."
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,7 +68,12 @@ from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
 from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
-from fencepost.text import escape_multiline_text, format_count_with_noun, warn_of_lookalike_tenant
+from fencepost.text import (
+    capitalize_first,
+    escape_multiline_text,
+    format_count_with_noun,
+    warn_of_lookalike_tenant,
+)
 
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to font files by name, so their names contain a version instead of a content hash.
@@ -143,7 +148,10 @@ def init_app(app: Flask) -> None:
     """Register the template globals and context."""
     app.jinja_env.finalize = _escape_bidi_and_surrogates
     app.jinja_env.filters.update(
-        markdown=markdown.as_html, plain=markdown.as_plain_text, type_name=event_type_display_name
+        markdown=markdown.as_html,
+        plain=markdown.as_plain_text,
+        type_name=event_type_display_name,
+        capitalize_first=capitalize_first,
     )
     app.jinja_env.globals.update(
         present=presentation,

@@ -21,6 +21,7 @@ from fencepost.subscriptions.chat import BODY_TEMPLATES
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import for_form
 from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, OptionDefinition
+from fencepost.text import capitalize_first
 
 _OPTIONS_SHOWN_IN_FORM: Final = {
     name: option for name, option in OPTIONS_BY_NAME.items() if option.form
@@ -299,4 +300,4 @@ def error_message_by_input(error: InvalidInputError) -> dict[str, str]:
 
 def _field_name_to_label(match: re.Match[str]) -> str:
     label = _FIELD_LABELS.get(match[0], match[0])
-    return label if match.start() else label[0].upper() + label[1:]
+    return label if match.start() else capitalize_first(label)

@@ -17,6 +17,7 @@ from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health.routes import MIN_CUSTOMERS, UNANSWERED_ERRORS, Route, RouteName
 from fencepost.models import ErrorClass
+from fencepost.text import capitalize_first
 
 MIN_ENDPOINTS_OF_HOST: Final = 5
 """If this many endpoints fail on one host, the outage is that host's."""
@@ -34,7 +35,7 @@ def name_outage(routes: Collection[str]) -> str:
     """Say that these routes are failing, without a full stop."""
     names = " and ".join(RouteName(each).in_words for each in sorted(routes))
     verb = "is" if len(routes) == 1 else "are"
-    return f"{names[0].upper()}{names[1:]} {verb} failing"
+    return f"{capitalize_first(names)} {verb} failing"
 
 
 def have_routes_worked(routes: Iterable[Route], since: datetime) -> bool:

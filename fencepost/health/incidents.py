@@ -18,6 +18,7 @@ from uuid import UUID
 from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
 from fencepost.deliveries.places import IncidentSpan
 from fencepost.subscriptions.states import ChangeCause, SubscriptionState
+from fencepost.text import format_utc_minute
 
 FAILURE_RATE_WINDOW: Final = timedelta(minutes=5)
 """The window for failure rates. Its start is rounded down to a whole minute."""
@@ -297,8 +298,7 @@ class Incident:
         """The reason text for pausing the subscription automatically, or None if it is not due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
             return None
-        since = self.failing_since.astimezone(UTC)
-        return f"failing without one success since {since:%Y-%m-%d %H:%M} UTC"
+        return f"failing without one success since {format_utc_minute(self.failing_since)}"
 
     # Counting the outcomes of attempts
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.health.notices import EndpointNotice
+from fencepost.text import capitalize_first, format_utc_minute
 
 _RESUME_ADVICE: Final = "Its events wait until you resume it."
 _RESEND_ADVICE: Final = "Open the endpoint's page to have what is missing sent again."
@@ -118,8 +119,8 @@ def notice_to_mail_item(
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
     title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
-        "since": _format_utc_minute(notice.since),
-        "due": _format_utc_minute(notice.due_at or notice.since),
+        "since": format_utc_minute(notice.since),
+        "due": format_utc_minute(notice.due_at or notice.since),
         "cause": cause,
         **_describe_account(notice),
     }
@@ -141,7 +142,7 @@ def notice_to_mail_item(
 def _describe_account(notice: EndpointNotice) -> dict[str, str]:
     account = notice.account
     given_up = account.given_up_in_words(for_customer=True)
-    sentences = [f"{given_up[0].upper()}{given_up[1:]}."] if given_up else []
+    sentences = [f"{capitalize_first(given_up)}."] if given_up else []
     lack = "not all events arrived" if given_up else "we could not check all of its events"
     if account.has_missing or account.later:
         missing = account.in_words(account.missing + account.later, has_filter=notice.has_filter)
@@ -161,7 +162,7 @@ def alert_to_mail_item(alert: Alert) -> MailItem:
     item: MailItem = {
         "title": alert.summary,
         "about": str(alert.kind),
-        "text": f"It began at {_format_utc_minute(alert.since)}.",
+        "text": f"It began at {format_utc_minute(alert.since)}.",
         "is_good": alert.closed_at is not None and alert.kind != AlertKind.SUBSCRIPTION_OFF,
         "topic": f"{alert.subscription_id or alert.id} {alert.kind}",
         "kind": "alert",
@@ -204,7 +205,3 @@ def most_urgent(items: Sequence[MailItem], limit: int) -> list[MailItem]:
     """Keep the most urgent items, in their order. Among equals, the newest stay."""
     ranked = sorted(range(len(items)), key=lambda index: urgency(items[index]))
     return [items[index] for index in sorted(ranked[-limit:])]
-
-
-def _format_utc_minute(moment: datetime) -> str:
-    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M} UTC"

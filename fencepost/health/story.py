@@ -25,7 +25,7 @@ from fencepost.health.incidents import (
 )
 from fencepost.health.messages import MailSendingStatus
 from fencepost.models import AuditEntry, Replay, Subscription
-from fencepost.text import format_count_with_noun
+from fencepost.text import capitalize_first, format_count_with_noun
 
 EDIT_LOOKBACK_PERIOD: Final = timedelta(hours=25)
 """An incident's timeline shows edits from this long before it began.
@@ -465,4 +465,4 @@ def _describe_replay_problem(replay: Replay) -> str | None:
 
 
 def _format_as_sentence(text: str | None) -> str | None:
-    return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
+    return text and f"{capitalize_first(text).removesuffix('.')}."
