@@ -23,12 +23,13 @@ from fencepost.store.connections import set_statement_timeout, set_timeout_and_a
 from fencepost.store.sending import bulk_batches, discards, replays, unsent
 from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.claim import ReplayThrottle
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 1.0
-"""How often to poll for new bulk actions. A pause or cancel takes effect at the next batch."""
+"""How often to poll for new replays. A pause or cancel takes effect at the next batch."""
 
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
@@ -142,12 +143,12 @@ class BulkDiscardStep:
         with self._db.borrow() as conn:
             if not discards.is_any_discard_running(conn):
                 self._timed_out.clear()
-                return IDLE_POLL_SECONDS
+                return USUAL_PAUSE
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
                 before = discards.lock_running_discard(conn, self._last_id)
                 if before is None:  # another worker has taken the running discard
-                    return IDLE_POLL_SECONDS
+                    return USUAL_PAUSE
                 self._last_id = before.id
                 counts = unsent.read_counts(conn, before)
                 after = run_next_batch(conn, before, self._run_batch)
@@ -157,7 +158,7 @@ class BulkDiscardStep:
                 "discard.done id=%s discarded=%d skipped=%d",
                 after.id, after.discarded, after.skipped,
             )  # fmt: skip
-        return IDLE_POLL_SECONDS if is_waiting else 0.0
+        return USUAL_PAUSE if is_waiting else 0.0
 
     def _run_batch(self, conn: Connection[Any], discard: Discard) -> Discard:
         """Find the next deliveries by an index. If that times out, walk the table in parts."""

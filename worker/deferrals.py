@@ -11,9 +11,9 @@ from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.health import tracking
 from fencepost.store.lists import force_index_order
 from fencepost.store.sending import deferrals
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
-DEFERRAL_POLL_SECONDS: Final = 2.0
 _ENDPOINTS_REVIEWED_PER_SECOND: Final = 500
 _MAX_REVIEW_INTERVAL_SECONDS: Final = 10.0
 
@@ -38,7 +38,7 @@ class ReviewDeferralsStep:
         with self._db.borrow() as conn, conn.transaction():
             set_short_lock_timeout(conn)
             if not tracking.try_lock_incidents(conn):
-                return DEFERRAL_POLL_SECONDS
+                return USUAL_PAUSE
             force_index_order(conn)
             down = deferrals.count_down(conn)
             ended = self._review_if_due(conn, down)
@@ -49,7 +49,7 @@ class ReviewDeferralsStep:
                 deferrals.start_probes(conn, endpoints)
         if ended or endpoints:
             self._on_due()
-        return 0 if ended or is_deferring else DEFERRAL_POLL_SECONDS
+        return 0 if ended or is_deferring else USUAL_PAUSE
 
     def _review_if_due(self, conn: Connection[Any], down: int) -> int:
         """A review looks at every down endpoint, so it is rarer when there are thousands."""

@@ -18,11 +18,11 @@ from fencepost.store import fleet
 from fencepost.store.connections import connect, translate_database_errors
 from fencepost.store.fleet import edits, missed, moves
 from fencepost.store.sending.holds import exchange_holds, list_holds, merge_holds, save_hold
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
-OWNER_REPORT_INTERVAL_SECONDS: Final = 2.0
 CALLS_PER_HOLD_EXCHANGE: Final = 5
 """A worker compares holds with the owner at least this often, even with nothing to report."""
 HOLD_FETCH_SECONDS: Final = 2.0
@@ -91,10 +91,8 @@ class SyncWithOwnerNodeStep:
             if not nodes:
                 return POLL_WITHOUT_FLEET_SECONDS
             if nodes.connected_node.is_owner:
-                return OWNER_REPORT_INTERVAL_SECONDS
-            pause = (
-                0.0 if missed.backfill_late_subscription(conn) else OWNER_REPORT_INTERVAL_SECONDS
-            )
+                return USUAL_PAUSE
+            pause = 0.0 if missed.backfill_late_subscription(conn) else USUAL_PAUSE
             if calls_left > 0 and not fleet.is_report_to_owner_due(conn):
                 self._calls_until_exchange = calls_left
                 return pause
@@ -161,7 +159,7 @@ class RecoverTenantMovesStep:
                     target=self._run_recovery_thread, name="moves", daemon=True
                 )
                 self._thread.start()
-        return UNFINISHED_MOVE_POLL_SECONDS
+        return USUAL_PAUSE
 
     def _run_recovery_thread(self) -> None:
         actor = f"worker {self._worker_id}"

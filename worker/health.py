@@ -24,12 +24,12 @@ from fencepost.store.fleet.nodes import open_node_connections
 from fencepost.store.health import accounts, alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.worker.batch_size import BatchSize
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
-INCIDENT_POLL_SECONDS: Final = 2.0
-SETTLING_POLL_SECONDS: Final = 60.0
+_RETRY_SECONDS: Final = 2.0  # after finding the incidents locked or behind
 _POLLS_PER_RECHECK: Final = 30  # of settled incidents
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=5)
 
@@ -57,7 +57,7 @@ class TrackIncidentsStep:
         """Update the incidents from one batch of trail rows, unless another worker is doing so."""
         with self._db.borrow() as conn:
             is_behind = self.update_incidents(conn) is False
-        return 0 if is_behind else INCIDENT_POLL_SECONDS
+        return 0 if is_behind else USUAL_PAUSE
 
     def update_incidents(self, conn: Connection[Any]) -> bool | None:
         """Update the incidents from one batch of trail rows.
@@ -96,10 +96,10 @@ class SettleIncidentsStep:
             with conn.transaction():
                 set_short_lock_timeout(conn)
                 if not tracking.try_lock_incidents(conn):
-                    return INCIDENT_POLL_SECONDS
+                    return _RETRY_SECONDS
                 tracking.settle_unwatched_incidents(conn, clear)
                 tracking.unsettle_incidents(conn, too_early)
-        return SETTLING_POLL_SECONDS
+        return USUAL_PAUSE
 
     def _list_clear_on_all_nodes(self, conn: Connection[Any]) -> Sequence[Incident]:
         if not (spread := tracking.list_spread_incidents(conn)):
@@ -117,112 +117,83 @@ def _is_stranded(
     return any(accounts.is_stranded_here(node, incident, since) for node in nodes)
 
 
-class UpdateAlertsStep:
-    """Opens and closes alerts, each in the same transaction as the event that announces it."""
+def update_alerts(
+    db: ReconnectingDbConnection,
+    *,
+    producer: Producer,
+    keep: timedelta,
+    incidents: TrackIncidentsStep,
+    url: str = "",
+    emails: Sequence[str] = (),
+) -> float:
+    """Open and close alerts, if that is due and no other worker is doing it.
 
-    def __init__(
-        self,
-        db: ReconnectingDbConnection,
-        *,
-        producer: Producer,
-        keep: timedelta,
-        incidents: TrackIncidentsStep,
-        url: str = "",
-        emails: Sequence[str] = (),
-    ) -> None:
-        self._incidents = incidents
-        self._emails = emails
-        self._db = db
-        self._url = url
-        self._producer = producer
-        self._retention = keep
-
-    def __call__(self) -> float:
-        """Evaluate the alerts if that is due and no other worker is doing it."""
-        with self._db.borrow() as conn:
-            if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
-                self._incidents.update_incidents(conn)
-                # Querying the other nodes can take seconds, so do it before taking the lock for
-                # evaluating alerts.
-                node_problems = self._read_node_problems(conn)
-                with conn.transaction():
-                    set_short_lock_timeout(conn)
-                    if not alerts.try_lock_for_evaluation(conn):
-                        return alerts.EVALUATION_INTERVAL.total_seconds()
-                    changed = alerts.open_and_close_alerts(
-                        conn, [*alerts.read_threshold_breaches(conn), *node_problems]
-                    )
-                    alerts.delete_old_alerts(conn, keep=self._retention)
-                    if changed:
-                        from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
-
-                        events = [(alert.kind.event_type, alert_json(alert)) for alert in changed]
-                        publish_internal_events(conn, events, producer=self._producer)
-                        mail.queue_mail_for_operators(
-                            conn, self._emails, [*map(alert_to_mail_item, changed)]
-                        )
-                for alert in changed:
-                    state = "closed" if alert.closed_at else "opened"
-                    log.warning("alert.%s kind=%s summary=%r", state, alert.kind, alert.summary)
-        return alerts.EVALUATION_INTERVAL.total_seconds()
-
-    def _read_node_problems(self, conn: Connection[Any]) -> Sequence[ThresholdBreach]:
-        if not (fleet := read_fleet(conn)):
-            return ()
-        with open_node_connections(
-            fleet, conn, lambda node: _connect_to_node(node, self._url, self._producer.schema)
-        ) as reached:
-            return alerts.read_node_problems(reached)
-
-
-class SendNoticesStep:
-    """Notifies customers of incidents and pauses, and also operators of expiring certificates.
-
-    Args:
-        operators: the addresses that get alerts. None if this worker has no mail server.
+    Each changes in the same transaction as the event that announces it.
     """
-
-    def __init__(
-        self,
-        db: ReconnectingDbConnection,
-        producer: Producer,
-        *,
-        incidents: TrackIncidentsStep,
-        keep: timedelta = DEFAULT_RETENTION,
-        operators: Sequence[str] | None = None,
-        conventions: InstallationConventions = DEFAULT_CONVENTIONS,
-    ) -> None:
-        self._conventions = conventions
-        self._incidents = incidents
-        self._operators = operators
-        self._db = db
-        self._retention = keep
-        self._producer = producer
-
-    def __call__(self) -> float:
-        """Send the notices that are due.
-
-        Incidents are updated first, so that no notice reports trouble that has already ended.
-        """
-        if not self._producer.keyring.can_seal:
-            return alerts.EVALUATION_INTERVAL.total_seconds()
-        # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
-        # node that it moves to sends its notices about failing endpoints.
-        with suppress(WrongNodeError), translate_database_errors(), self._db.borrow() as conn:
-            if not self._incidents.update_incidents(conn):
-                return INCIDENT_POLL_SECONDS
+    with db.borrow() as conn:
+        if producer.keyring.can_seal and alerts.is_evaluation_due(conn):
+            incidents.update_incidents(conn)
+            # Querying the other nodes can take seconds, so do it before taking the lock for
+            # evaluating alerts.
+            node_problems = _read_node_problems(conn, url, producer.schema)
             with conn.transaction():
                 set_short_lock_timeout(conn)
-                if not tracking.try_lock_incidents(conn):
-                    return INCIDENT_POLL_SECONDS
-                self._send_due_notices(conn)
-        return alerts.EVALUATION_INTERVAL.total_seconds()
+                if not alerts.try_lock_for_evaluation(conn):
+                    return USUAL_PAUSE
+                changed = alerts.open_and_close_alerts(
+                    conn, [*alerts.read_threshold_breaches(conn), *node_problems]
+                )
+                alerts.delete_old_alerts(conn, keep=keep)
+                if changed:
+                    from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
 
-    def _send_due_notices(self, conn: Connection[Any]) -> None:
-        if due := notices.claim_due_notices(conn, keep=self._retention):
-            notices.publish_notices(conn, due, self._producer, self._conventions)
-        if due and self._operators is not None:
-            notices.queue_notice_mail(conn, due, self._operators)
+                    events = [(alert.kind.event_type, alert_json(alert)) for alert in changed]
+                    publish_internal_events(conn, events, producer=producer)
+                    mail.queue_mail_for_operators(conn, emails, [*map(alert_to_mail_item, changed)])
+            for alert in changed:
+                state = "closed" if alert.closed_at else "opened"
+                log.warning("alert.%s kind=%s summary=%r", state, alert.kind, alert.summary)
+    return USUAL_PAUSE
+
+
+def _read_node_problems(conn: Connection[Any], url: str, schema: str) -> Sequence[ThresholdBreach]:
+    if not (fleet := read_fleet(conn)):
+        return ()
+    with open_node_connections(
+        fleet, conn, lambda node: _connect_to_node(node, url, schema)
+    ) as reached:
+        return alerts.read_node_problems(reached)
+
+
+def send_notices(
+    db: ReconnectingDbConnection,
+    producer: Producer,
+    *,
+    incidents: TrackIncidentsStep,
+    keep: timedelta = DEFAULT_RETENTION,
+    operators: Sequence[str] | None = None,
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS,
+) -> float:
+    """Notify customers of incidents and pauses, and also operators of expiring certificates.
+
+    Incidents are updated first, so that no notice reports trouble that has already ended.
+    ``operators`` are the addresses that get alerts, or None if this worker has no mail server.
+    """
+    if not producer.keyring.can_seal:
+        return USUAL_PAUSE
+    # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
+    # node that it moves to sends its notices about failing endpoints.
+    with suppress(WrongNodeError), translate_database_errors(), db.borrow() as conn:
+        if not incidents.update_incidents(conn):
+            return _RETRY_SECONDS
+        with conn.transaction():
+            set_short_lock_timeout(conn)
+            if not tracking.try_lock_incidents(conn):
+                return _RETRY_SECONDS
+            if due := notices.claim_due_notices(conn, keep=keep):
+                notices.publish_notices(conn, due, producer, conventions)
+            if due and operators is not None:
+                notices.queue_notice_mail(conn, due, operators)
         for notice in due:
             if notice.is_about_certificate and notice.due_at:
                 log.warning(
@@ -231,3 +202,4 @@ class SendNoticesStep:
                     notice.subscription_id,
                     notice.due_at.isoformat(),
                 )
+    return USUAL_PAUSE

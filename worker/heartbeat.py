@@ -188,14 +188,14 @@ class ExpiredLeaseReaper:
         self._rng = rng
         self._connection_count = 0
         self._grace_period_ends_at: datetime | None = None
-        self._interval = max(0.2, min(2.0, lease.total_seconds() / 10))
+        self.interval = max(0.2, min(2.0, lease.total_seconds() / 10))
 
     def __call__(self) -> float:
         """Reap one batch and return the seconds until the next."""
         with self._db.borrow() as conn:
             if not self._may_reap():
                 self._connection_count = _RESTART_GRACE_PERIOD_SENTINEL
-                return self._interval
+                return self.interval
             if self._db.opened != self._connection_count or self._grace_period_ends_at is not None:
                 started_at, now = read_server_start_and_now(conn)
                 if self._db.opened != self._connection_count:
@@ -222,4 +222,4 @@ class ExpiredLeaseReaper:
         if reaped:
             hooks.run_hook("reaped", reaped)
             self._on_new()
-        return 0 if len(reaped) == LEASE_RENEWAL_BATCH_SIZE else self._interval
+        return 0 if len(reaped) == LEASE_RENEWAL_BATCH_SIZE else self.interval

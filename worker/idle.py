@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fencepost.store.sending.workers import has_work_to_poll_for
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 
 IDLE_AFTER_SECONDS: Final = 5.0
@@ -14,9 +15,6 @@ IDLE_AFTER_SECONDS: Final = 5.0
 
 IDLE_WORK_POLL_SECONDS: Final = 10.0
 """How often an idle worker looks for work that no notification announces."""
-
-IDLE_STEP_INTERVAL_SECONDS: Final = 300.0
-_IDLE_CHECK_INTERVAL_SECONDS: Final = 1.0
 
 
 class IdleDetector:
@@ -66,15 +64,15 @@ class IdleDetector:
                     self._found_idle_at = now
         if self.is_idle:
             self._while_quiet()
-        return _IDLE_CHECK_INTERVAL_SECONDS
+        return USUAL_PAUSE
 
     def run_less_often_when_idle(
-        self, step: StepFunction, seconds: float = IDLE_STEP_INTERVAL_SECONDS
+        self, step: StepFunction, seconds: float, is_busy: Callable[[], bool] = lambda: False
     ) -> StepFunction:
         """Wrap a step so that it runs only every ``seconds`` while the worker is quiet.
 
         Calls are skipped only after the step has run once in this quiet period and returned a
-        pause, which shows that it has no work left.
+        pause, which shows that it has no work left. None is skipped while the step ``is_busy``.
         """
         last_idle_run_at = -math.inf
         pause = 0.0
@@ -82,7 +80,7 @@ class IdleDetector:
         def throttled_step() -> float:
             nonlocal last_idle_run_at, pause
             now = self._clock()
-            was_quiet = self.is_idle
+            was_quiet = self.is_idle and not is_busy()
             if was_quiet and last_idle_run_at > max(self._active_at, now - seconds):
                 return pause
             pause = step()

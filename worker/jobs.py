@@ -1,10 +1,12 @@
-"""Pauses jobs if the database belongs to another environment, and reports failing jobs."""
+"""What a background job is, and their supervisor. ``schedule`` lists the jobs."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from typing import Final
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
 
 import psycopg
 
@@ -14,7 +16,7 @@ from fencepost.store.installation.environment import (
     explain_environment_mismatch,
 )
 from fencepost.store.sending.refused_rows import first_line_of_error
-from fencepost.worker.loop import StepFunction
+from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 
 log = logging.getLogger(__name__)
 
@@ -22,6 +24,50 @@ FAILURES_TO_MARK_JOB_FAILING: Final = 3
 """A job is reported as failing after this many consecutive failures."""
 
 _PAUSED_JOB_POLL_SECONDS: Final = 1.0
+
+USUAL_PAUSE: Final = math.inf
+"""What a job's step returns in place of seconds, to wait for the job's ``every``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A step that a worker repeats in the background.
+
+    Attributes:
+        name: is stored, and shown to operators if the job keeps failing.
+        every: the usual seconds between runs. A step may return another pause, such as 0 while
+            work remains. If it computes that from a constant, the job names the same constant.
+        idle: the least seconds between runs while the worker is idle, unless the job ``is_busy``.
+        in_any_environment: whether it also runs on a database of another environment.
+    """
+
+    name: str
+    step: StepFunction
+    thread: str
+    every: float
+    idle: float = 0
+    is_busy: Callable[[], bool] = lambda: False
+    in_any_environment: bool = False
+
+    def run(self) -> float:
+        """Call the step, and return the seconds until the next call."""
+        pause = self.step()
+        return self.every if pause == USUAL_PAUSE else pause
+
+
+def in_batches(
+    db: ReconnectingDbConnection,
+    run_batch: Callable[[psycopg.Connection[Any]], bool | None],
+    *,
+    rest: float = 0,
+) -> StepFunction:
+    """Make a step of a function of the store, which returns True if work remains."""
+
+    def step() -> float:
+        with db.borrow() as conn:
+            return rest if run_batch(conn) else USUAL_PAUSE
+
+    return step
 
 
 class BackgroundJobSupervisor:

@@ -24,6 +24,7 @@ from fencepost.store.health import mail
 from fencepost.store.health.mail import QueuedMessage
 from fencepost.text import escape_to_one_line
 from fencepost.worker import smtp
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ class SendMailStep:
                 conn, self._environment, only_operators=self._only_operators
             )
             if queued_mail is None:
-                return IDLE_POLL_SECONDS
+                return USUAL_PAUSE
             if not self._is_recipient_subscribed(queued_mail):
                 mail.delete_message(conn, queued_mail)
                 return 0
@@ -89,7 +90,7 @@ class SendMailStep:
         if scope != "server":
             return 0
         self._lookups = smtp.Lookups()  # the repair may be a new authority or host name
-        return IDLE_POLL_SECONDS
+        return USUAL_PAUSE
 
     @contextmanager
     def _keep_lease(self, queued_mail: QueuedMessage) -> Iterator[None]:

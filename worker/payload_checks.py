@@ -22,6 +22,7 @@ from fencepost.expressions.sandbox import (
 )
 from fencepost.store.publishing import payload_checks
 from fencepost.store.publishing.payload_checks import UncheckedEvent
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ class PayloadSchemaCheckStep:
         if not self._claimed_events and not self._claim_unchecked_events():
             if self._clock() - self._worked_at >= IDLE_POLL_SECONDS:
                 self.close()
-            return IDLE_POLL_SECONDS
+            return USUAL_PAUSE
         self._worked_at = self._clock()
         if self._claimed_events:
             self._check_claimed_payloads()

@@ -14,11 +14,11 @@ from psycopg import Connection
 from fencepost.store.history import retention
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.batch_size import BatchSize
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
-IDLE_POLL_SECONDS: Final = 60.0
 
 HURRIED_TURN_SECONDS: Final = 0.5
 HURRIED_REST_SHARE: Final = 0.1
@@ -65,7 +65,7 @@ class DeleteOldDeliveriesStep:
             finally:
                 has_trails = not conn.closed and self._expire_trails(conn)
         if not (has_events or has_trails):
-            return IDLE_POLL_SECONDS
+            return USUAL_PAUSE
         # A rest as long as the turn leaves half of the time for sending.
         took = self._clock() - began
         return took * HURRIED_REST_SHARE if is_behind else took

@@ -14,6 +14,7 @@ from fencepost.health.routes import UNANSWERED_ERRORS, RouteName
 from fencepost.models import ErrorClass
 from fencepost.store.health.routes import list_failing_routes
 from fencepost.store.sending.settlements import LeaseOutcome
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -37,7 +38,7 @@ class FailingRoutes:
         for name in names ^ self._names:
             log.warning("route.%s route=%s", "failing" if name in names else "recovered", name)
         self._names = names
-        return ROUTE_POLL_SECONDS
+        return USUAL_PAUSE
 
     def excuse(self, failure: LeaseOutcome) -> LeaseOutcome | None:
         """Return the failure as one of ours, which uses no attempt or time, or else None."""

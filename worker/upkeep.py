@@ -24,56 +24,42 @@ from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history import old_records
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.relay import erasures, refusals
-from fencepost.store.sending import fanout, workers
+from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import dead_groups, rollups
 from fencepost.worker.batch_size import BatchSize
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
-IDLE_POLL_SECONDS: Final = 60.0
-DLQ_RECOUNT_INTERVAL_SECONDS: Final = 10.0
-ERASURE_POLL_SECONDS: Final = 5.0
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 
 STATISTICS_ROLLUP_RUN_INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
-OLD_RECORDS_PASS_SECONDS: Final = 6 * 3600.0
-"""Time between a worker's passes over the audit log and the records that go with it."""
 
+def delete_expired_records(db: ReconnectingDbConnection, *, keep: timedelta) -> float:
+    """Delete a batch each of expired idempotency keys, old mail, old incidents and the like.
 
-class DeleteExpiredRecordsStep:
-    """Deletes expired idempotency keys, old mail, old incidents and the like. Safe in parallel.
-
-    It also corrects the times that a fast clock has left in the future.
+    It is safe in parallel. An error in one kind is raised only after the others have run.
     """
-
-    def __init__(self, db: ReconnectingDbConnection, *, keep: timedelta) -> None:
-        self._db = db
-        self._retention = keep
-
-    def __call__(self) -> float:
-        """Delete a batch of each kind. An error is raised only after the others have run."""
-        keep = self._retention
-        deletes: list[Callable[[Connection[Any]], bool]] = [
-            delete_expired_keys,
-            partial(mail.delete_old_mail, keep=keep),
-            partial(delete_old_incidents, keep=keep),
-            partial(refusals.prune_discarded_refusals, keep=keep),
-            partial(erasures.prune, keep=keep),
-            refusals.erase_for_removed_tenants,
-            delete_stale_refusals,
-            prune_missing_key_records,
-            delete_old_release_reasons,
-            workers.delete_stale_workers,
-        ]
-        has_more: list[bool] = []
-        with self._db.borrow() as conn, ExitStack() as tasks:
-            tasks.callback(fanout.correct_future_times, conn)
-            for delete in deletes:
-                tasks.callback(lambda each: has_more.append(each(conn)), delete)
-        return 0 if any(has_more) else IDLE_POLL_SECONDS
+    deletes: list[Callable[[Connection[Any]], bool]] = [
+        delete_expired_keys,
+        partial(mail.delete_old_mail, keep=keep),
+        partial(delete_old_incidents, keep=keep),
+        partial(refusals.prune_discarded_refusals, keep=keep),
+        partial(erasures.prune, keep=keep),
+        refusals.erase_for_removed_tenants,
+        delete_stale_refusals,
+        prune_missing_key_records,
+        delete_old_release_reasons,
+        workers.delete_stale_workers,
+    ]
+    has_more: list[bool] = []
+    with db.borrow() as conn, ExitStack() as tasks:
+        for delete in deletes:
+            tasks.callback(lambda each: has_more.append(each(conn)), delete)
+    return 0 if any(has_more) else USUAL_PAUSE
 
 
 class AuditRetentionStep:
@@ -102,23 +88,16 @@ class AuditRetentionStep:
             self._after = old_records.delete_old(
                 conn, self._kind, keep=self._retention, after=self._after, rows=rows
             )
-        return OLD_RECORDS_PASS_SECONDS if self._after is None else self._clock() - began
+        return USUAL_PAUSE if self._after is None else self._clock() - began
 
 
-class IndexEventReferencesStep:
-    """Indexes the event references that a fan-out skipped because it lacked their key."""
-
-    def __init__(self, db: ReconnectingDbConnection, keyring: Keyring) -> None:
-        self._db = db
-        self._keyring = keyring
-
-    def __call__(self) -> float:
-        """Index one batch and return the seconds until the next."""
-        if not self._keyring.can_seal:
-            return IDLE_POLL_SECONDS
-        with self._db.borrow() as conn, conn.transaction():
-            has_more = index_refs_for_search(conn, self._keyring)
-        return 0 if has_more else IDLE_POLL_SECONDS
+def index_skipped_references(db: ReconnectingDbConnection, keyring: Keyring) -> float:
+    """Index a batch of the event references that a fan-out skipped because it lacked their key."""
+    if not keyring.can_seal:
+        return USUAL_PAUSE
+    with db.borrow() as conn, conn.transaction():
+        has_more = index_refs_for_search(conn, keyring)
+    return 0 if has_more else USUAL_PAUSE
 
 
 class StatisticsRollupStep:
@@ -171,26 +150,19 @@ class StatisticsRollupStep:
         return progress.whole_day is not None
 
 
-class TenantErasureStep:
-    """Erases the data of removed tenants, one batch at a time."""
-
-    def __init__(self, db: ReconnectingDbConnection, *, clock: Callable[[], float]) -> None:
-        self._db = db
-        self._clock = clock
-        self._size = BatchSize()
-
-    def __call__(self) -> float:
-        """Erase one batch, if any is due."""
-        began = self._clock()
-        with self._db.borrow() as conn:
-            if (tenant := tenants.next_tenant_to_erase(conn)) is None:
-                return ERASURE_POLL_SECONDS
-            with self._size.up_to(tenants.ERASE_BATCH_SIZE) as rows:
-                has_more = tenants.erase_batch(conn, tenant, rows)
-        # If more data remains, pause for as long as the batch took, to leave time for
-        # sending. Otherwise pause briefly, so as not to spin while another worker is erasing this
-        # tenant.
-        return self._clock() - began if has_more else 0.5
+def erase_removed_tenants(
+    db: ReconnectingDbConnection, size: BatchSize, *, clock: Callable[[], float]
+) -> float:
+    """Erase a batch of a removed tenant's data, if any is due."""
+    began = clock()
+    with db.borrow() as conn:
+        if (tenant := tenants.next_tenant_to_erase(conn)) is None:
+            return USUAL_PAUSE
+        with size.up_to(tenants.ERASE_BATCH_SIZE) as rows:
+            has_more = tenants.erase_batch(conn, tenant, rows)
+    # If more data remains, pause for as long as the batch took, to leave time for sending.
+    # Otherwise pause briefly, so as not to spin while another worker is erasing this tenant.
+    return clock() - began if has_more else 0.5
 
 
 class CountDeadLettersStep:
@@ -211,4 +183,4 @@ class CountDeadLettersStep:
                     set_short_lock_timeout(conn)
                     position = dead_groups.recount_dead_letters(conn, self._position, rows=rows)
                 self._position = position
-        return 0 if self._position else DLQ_RECOUNT_INTERVAL_SECONDS
+        return 0 if self._position else USUAL_PAUSE

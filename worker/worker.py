@@ -24,26 +24,22 @@ from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_TIMEOUT
-from fencepost.store.history import old_records
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import SystemdNotifier
-from fencepost.worker import health, metrics, upkeep
-from fencepost.worker.bulk import BulkDiscardStep, BulkReplayStep
+from fencepost.worker import metrics, schedule
 from fencepost.worker.claim import ClaimStep, ReplayThrottle
-from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
-from fencepost.worker.fleet import RecoverTenantMovesStep, SyncWithOwnerNodeStep, fetch_holds
+from fencepost.worker.fleet import fetch_holds
 from fencepost.worker.heartbeat import (
     ExpiredLeaseReaper,
     HeartbeatStep,
-    RecordSlowedSubscriptionsStep,
 )
 from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.in_flight import HeldLeaseRegistry
-from fencepost.worker.jobs import BackgroundJobSupervisor
+from fencepost.worker.jobs import BackgroundJobSupervisor, Job
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
     ReconnectingDbConnection,
@@ -56,31 +52,25 @@ from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
-from fencepost.worker.references import ArrangeBucketsStep
 from fencepost.worker.reindex import RebuildIndexesStep
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
-from fencepost.worker.retention import DeleteOldDeliveriesStep
 from fencepost.worker.routes import FailingRoutes
 from fencepost.worker.send import AttemptLogBuffer, DeliverySender
 from fencepost.worker.settle import OutcomeWriter
 from fencepost.worker.stalls import ProcessFreezeDetector
 from fencepost.worker.start import DeliveryStarter
-from fencepost.worker.status import SystemdStatusStep, SystemdWatchdogStep
 from fencepost.worker.throughput import RequestRateTracker
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
+from fencepost.worker.watchdog import SystemdWatchdogStep
 
 log = logging.getLogger(__name__)
 
 OUTCOME_WRITE_GRACE_SECONDS = 10.0
 """Seconds allowed after a request's deadline for writing its outcome."""
 
-IDLE_ROLLUP_INTERVAL_SECONDS: Final = 25.0
-"""Interval between statistics rollups on an idle worker.
-
-Monitoring watches the age of the statistics, and this keeps it under half a minute.
-"""
+_STATUS_LINE_REFRESH_SECONDS: Final = 1.0
 
 MAX_CONNECTIONS: Final = {
     "claim": 2,
@@ -116,8 +106,8 @@ class Worker:
             *keyring.key_check_values("payloads"),
             *endpoint_keyring.key_check_values("endpoints"),
         ]
-        lease = timedelta(seconds=settings.lease_seconds)
-        rng = self._rng = random.SystemRandom()
+        self._lease = timedelta(seconds=settings.lease_seconds)
+        self._rng = random.SystemRandom()
         self._connections: list[ReconnectingDbConnection] = []
         self._claim_db = self._make_step_connection("claim", prefers_indexes=True, sends=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
@@ -148,33 +138,13 @@ class Worker:
             on_settled=self._on_outcomes_written,
             clock=monotonic_seconds,
         )
-        tokens = TokenCache(
-            self._transport,
-            in_flight=self.in_flight,
-            on_answer=self._wake_claim_loop,
-            clock=monotonic_seconds,
-        )
         stalls = ProcessFreezeDetector(monotonic_seconds)
         self._stalls_loop = self._make_step_thread("stalls", stalls)
-        self._failing_routes = FailingRoutes(self._upkeep_db, rng)
-        sender = DeliverySender(
-            self._transport,
-            in_flight=self.in_flight,
-            settle=self._outcome_writer.queue_outcome,
-            endpoint_keyring=endpoint_keyring,
-            keep_responses=settings.keep_responses,
-            rng=rng,
-            report=self._attempt_log.buffer_attempt,
-            on_free=self._on_slot_freed,
-            drop_token=tokens.record_missing_or_rejected,
-            clock=monotonic_seconds,
-            excuse=stalls.mark_as_worker_fault_if_stalled,
-            excuse_route=self._failing_routes.excuse,
-        )
+        self._failing_routes = FailingRoutes(self._upkeep_db, self._rng)
         self._heartbeat = HeartbeatStep(
-            self._make_step_connection("heartbeat", statement_limit=lease / 3),
+            self._make_step_connection("heartbeat", statement_limit=self._lease / 3),
             worker_id=self.worker_id,
-            lease=lease,
+            lease=self._lease,
             in_flight=self.in_flight,
             abort=self._transport.abort_request,
             describe=self._build_heartbeat_report,
@@ -182,9 +152,81 @@ class Worker:
             clock=monotonic_seconds,
         )
         throttle = ReplayThrottle(monotonic_seconds)
-        starter = DeliveryStarter(
+        self._claim_step = ClaimStep(
+            self._claim_db,
             worker_id=self.worker_id,
-            lease=lease,
+            lease=self._lease,
+            in_flight=self.in_flight,
+            starter=self._make_starter(keyring, endpoint_keyring, stalls),
+            throttle=throttle,
+            may_claim=self._may_claim,
+            environment=settings.environment,
+            clock=monotonic_seconds,
+            rng=self._rng,
+        )
+        self._claim_loop = self._make_step_thread(
+            "claim", self._jobs.track_failures("claim", self._make_claim_step())
+        )
+        self._settle_loop = self._make_step_thread(
+            "settle", self._jobs.track_failures("settle", self._outcome_writer)
+        )
+        self._heartbeat_loop = self._make_step_thread("heartbeat", self._heartbeat)
+        self._service = SystemdNotifier()
+        self._watched_loops = (self._claim_loop, self._settle_loop, self._heartbeat_loop)
+        self._watchdog_loop = self._make_step_thread(
+            "watchdog",
+            SystemdWatchdogStep(self._service, self._watched_loops, clock=monotonic_seconds),
+        )
+        self._payload_checks = PayloadSchemaCheckStep(
+            self._upkeep_db, keyring=keyring, clock=monotonic_seconds
+        )
+        self._rebuilds = RebuildIndexesStep(
+            self._upkeep_db,
+            url=settings.database_url or "",
+            schema=settings.schema,
+            clock=monotonic_seconds,
+        )
+        self._sources = self._make_source_leases(keyring, endpoint_keyring)
+        job_loops = self._make_job_loops(self._list_jobs(keyring, throttle))
+        self._sources.wake = job_loops["sources"].wake
+        self._loops_stopped_first = [
+            self._claim_loop,
+            self._make_fan_out_loop(keyring, on_unchecked=job_loops["checks"].wake),
+            *self._lane_loops.values(),
+            *job_loops.values(),
+        ]
+        if self._service.is_run_by_systemd:
+            self._loops_stopped_first.insert(0, self._make_step_thread("status", self._send_status))
+        mail_jobs = schedule.list_mail_jobs(settings, self._upkeep_db)
+        self._mail_loops = self._make_job_loops(mail_jobs).values()
+
+    def _make_starter(
+        self, keyring: Keyring, endpoint_keyring: Keyring, stalls: ProcessFreezeDetector
+    ) -> DeliveryStarter:
+        settings = self._settings
+        tokens = TokenCache(
+            self._transport,
+            in_flight=self.in_flight,
+            on_answer=self._wake_claim_loop,
+            clock=monotonic_seconds,
+        )
+        sender = DeliverySender(
+            self._transport,
+            in_flight=self.in_flight,
+            settle=self._outcome_writer.queue_outcome,
+            endpoint_keyring=endpoint_keyring,
+            keep_responses=settings.keep_responses,
+            rng=self._rng,
+            report=self._attempt_log.buffer_attempt,
+            on_free=self._on_slot_freed,
+            drop_token=tokens.record_missing_or_rejected,
+            clock=monotonic_seconds,
+            excuse=stalls.mark_as_worker_fault_if_stalled,
+            excuse_route=self._failing_routes.excuse,
+        )
+        return DeliveryStarter(
+            worker_id=self.worker_id,
+            lease=self._lease,
             in_flight=self.in_flight,
             preparer=DeliveryPreparer(
                 settings,
@@ -201,207 +243,52 @@ class Worker:
             patience=self._lease_renewal_seconds,
             clock=monotonic_seconds,
         )
-        self._claim_step = ClaimStep(
-            self._claim_db,
-            worker_id=self.worker_id,
-            lease=lease,
-            in_flight=self.in_flight,
-            starter=starter,
-            throttle=throttle,
-            may_claim=self._may_claim,
-            environment=settings.environment,
-            clock=monotonic_seconds,
-            rng=rng,
-        )
+
+    def _list_jobs(self, keyring: Keyring, throttle: ReplayThrottle) -> list[Job]:
         reaper = ExpiredLeaseReaper(
             self._upkeep_db,
             worker_id=self.worker_id,
-            lease=lease,
+            lease=self._lease,
             may_reap=lambda: self._heartbeat.has_recent_heartbeat,
             kept=self.in_flight.leases_to_renew,
             on_new=self._wake_claim_loop,
-            rng=rng,
+            rng=self._rng,
         )
-        self._claim_loop = self._make_step_thread(
-            "claim", self._jobs.track_failures("claim", self._make_claim_step())
-        )
-        self._settle_loop = self._make_step_thread(
-            "settle", self._jobs.track_failures("settle", self._outcome_writer)
-        )
-        self._heartbeat_loop = self._make_step_thread("heartbeat", self._heartbeat)
-        self._service = SystemdNotifier()
-        watched = (self._claim_loop, self._settle_loop, self._heartbeat_loop)
-        self._watchdog_loop = self._make_step_thread(
-            "watchdog", SystemdWatchdogStep(self._service, watched, clock=monotonic_seconds)
-        )
-        self._status = SystemdStatusStep(
-            self._service, self.worker_id, watched, self._keyrings, lambda: self._jobs.hold
-        )
-        self._payload_checks = PayloadSchemaCheckStep(
-            self._upkeep_db, keyring=keyring, clock=monotonic_seconds
-        )
-        self._rebuilds = RebuildIndexesStep(
+        return schedule.list_jobs(
+            self._settings,
             self._upkeep_db,
-            url=settings.database_url or "",
-            schema=settings.schema,
-            clock=monotonic_seconds,
-        )
-        checks_loop = self._make_step_thread(
-            "checks", self._jobs.make_supervised_step("schema checks", self._payload_checks)
-        )
-        status_loops = (
-            [self._make_step_thread("status", self._status)]
-            if self._service.is_run_by_systemd
-            else []
-        )
-        self._loops_stopped_first = [
-            *status_loops,
-            self._claim_loop,
-            self._make_fan_out_loop(keyring, on_unchecked=checks_loop.wake),
-            *self._lane_loops.values(),
-            checks_loop,
-            self._make_step_thread("reaper", self._make_job_that_slows_when_idle("reaper", reaper)),
-            self._make_step_thread("background", self._make_heavy_database_jobs(throttle)),
-            *self._make_quick_job_loops(keyring),
-            self._make_source_leases_loop(keyring, endpoint_keyring),
-        ]
-        self._mail_loops = self._make_mail_loops() if settings.smtp_url else []
-
-    def _make_mail_loops(self) -> list[StepLoopThread]:
-        from fencepost.worker.mail import SendMailStep  # noqa: PLC0415 - it loads Jinja
-
-        settings = self._settings
-        step = partial(SendMailStep, self._upkeep_db, settings, environment=settings.environment)
-        return [
-            self._make_step_thread(name, self._make_job_that_slows_when_idle(name, send))
-            for name, send in (("mail", step()), ("alert mail", step(only_operators=True)))
-        ]
-
-    def _make_job_that_slows_when_idle(self, name: str, step: StepFunction) -> StepFunction:
-        return self._jobs.make_supervised_step(
-            name, self._idle_detector.run_less_often_when_idle(step)
-        )
-
-    def _make_heavy_database_jobs(self, throttle: ReplayThrottle) -> RoundRobinSteps:
-        """Return the jobs with heavy statements. They take turns, leaving CPU for live traffic."""
-        db = self._upkeep_db
-        keep = timedelta(days=self._settings.retention_days)
-        replays = BulkReplayStep(
-            db,
             worker_id=self.worker_id,
+            keyring=keyring,
+            clock=monotonic_seconds,
+            in_flight=self.in_flight,
             throttle=throttle,
-            on_new=self._wake_claim_loop,
-            clock=monotonic_seconds,
-        )
-        rollups = self._idle_detector.run_less_often_when_idle(
-            upkeep.StatisticsRollupStep(db, keep=keep), IDLE_ROLLUP_INTERVAL_SECONDS
-        )
-        return RoundRobinSteps(
-            self._make_job_that_slows_when_idle("replays", replays),
-            self._jobs.make_supervised_step("statistics", rollups),
-            self._make_job_that_slows_when_idle("discards", BulkDiscardStep(db)),
-            self._make_job_that_slows_when_idle(
-                "dead letter counts", upkeep.CountDeadLettersStep(db)
-            ),
-            self._make_job_that_slows_when_idle(
-                "erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)
-            ),
-            *self._make_rebuild_jobs(),
-            self._jobs.make_supervised_step(
-                "retention", DeleteOldDeliveriesStep(db, keep=keep, clock=monotonic_seconds)
-            ),
-            *self._make_audit_retention_jobs(),
-            clock=monotonic_seconds,
+            on_due=self._wake_claim_loop,
+            checks=self._payload_checks,
+            failing_routes=self._failing_routes,
+            idle_check=self._idle_detector,
+            reaper=reaper,
+            rebuilds=self._rebuilds,
+            sources=self._sources,
         )
 
-    def _make_rebuild_jobs(self) -> list[StepFunction]:
-        if not self._settings.rebuild_indexes:
-            return []
-        return [self._jobs.make_supervised_step("indexes", self._rebuilds)]
+    def _make_job_loops(self, jobs: list[Job]) -> dict[str, StepLoopThread]:
+        loops = {}
+        for thread in dict.fromkeys(job.thread for job in jobs):
+            steps = [self._make_job_step(job) for job in jobs if job.thread == thread]
+            if thread in schedule.SHARED_THREADS:
+                step: StepFunction = RoundRobinSteps(*steps, clock=monotonic_seconds)
+            else:
+                (step,) = steps
+            loops[thread] = self._make_step_thread(thread, step)
+        return loops
 
-    def _make_audit_retention_jobs(self) -> list[StepFunction]:
-        if (days := self._settings.audit_retention_days) is None:
-            return []
-        keep = timedelta(days=max(days, self._settings.retention_days))
-        step = partial(upkeep.AuditRetentionStep, keep=keep, clock=monotonic_seconds)
-        return [
-            self._jobs.make_supervised_step(f"old {kind}", step(self._upkeep_db, kind))
-            for kind in old_records.BATCH_SIZE_BY_KIND
-        ]
+    def _make_job_step(self, job: Job) -> StepFunction:
+        step = self._idle_detector.run_less_often_when_idle(job.run, job.idle, job.is_busy)
+        if job.in_any_environment:
+            return self._jobs.track_failures(job.name, step)
+        return self._jobs.make_supervised_step(job.name, step)
 
-    def _make_quick_job_loops(self, keyring: Keyring) -> list[StepLoopThread]:
-        """Return the quick jobs' threads. A job that waits for a node delays no local one."""
-        db = self._upkeep_db
-        settings = self._settings
-        producer = Producer(keyring, settings.schema, settings.node_name)
-        keep = timedelta(days=settings.retention_days)
-        url = settings.database_url or ""
-        incidents = health.TrackIncidentsStep(db, worker_id=self.worker_id)
-        alerts = health.UpdateAlertsStep(
-            db,
-            producer=producer,
-            keep=keep,
-            incidents=incidents,
-            url=url,
-            emails=settings.alert_emails,
-        )
-        notices = health.SendNoticesStep(
-            db,
-            producer,
-            incidents=incidents,
-            keep=keep,
-            operators=settings.alert_emails if settings.smtp_url else None,
-            conventions=settings.conventions,
-        )
-        slowdowns = RecordSlowedSubscriptionsStep(
-            db, worker_id=self.worker_id, in_flight=self.in_flight, clock=monotonic_seconds
-        )
-        deferrals = self._idle_detector.run_less_often_when_idle(
-            ReviewDeferralsStep(db, on_due=self._wake_claim_loop, clock=monotonic_seconds),
-            IDLE_WORK_POLL_SECONDS,
-        )
-        moves = RecoverTenantMovesStep(
-            db, url=url, schema=settings.schema, worker_id=self.worker_id
-        )
-        local_jobs = RoundRobinSteps(
-            self._make_job_that_slows_when_idle(
-                "upkeep", upkeep.DeleteExpiredRecordsStep(db, keep=keep)
-            ),
-            self._make_job_that_slows_when_idle(
-                "references", upkeep.IndexEventReferencesStep(db, keyring)
-            ),
-            self._make_job_that_slows_when_idle("search index", ArrangeBucketsStep(db)),
-            self._make_job_that_slows_when_idle("incidents", incidents),
-            self._jobs.make_supervised_step("deferrals", deferrals),
-            self._make_job_that_slows_when_idle("routes", self._failing_routes),
-            self._jobs.make_supervised_step("notices", notices),
-            self._jobs.make_supervised_step("slowdowns", slowdowns),
-            self._make_job_that_slows_when_idle("moves", moves),
-            self._jobs.track_failures("idle check", self._idle_detector),
-            clock=monotonic_seconds,
-        )
-        jobs_asking_all_nodes = RoundRobinSteps(
-            self._make_job_that_slows_when_idle(
-                "accounts", health.SettleIncidentsStep(db, url=url, schema=settings.schema)
-            ),
-            self._jobs.make_supervised_step("alerts", alerts),
-            clock=monotonic_seconds,
-        )
-        jobs_asking_owner = RoundRobinSteps(
-            self._make_job_that_slows_when_idle(
-                "fleet reports", SyncWithOwnerNodeStep(db, url=url, schema=settings.schema)
-            ),
-            clock=monotonic_seconds,
-        )
-        return [
-            self._make_step_thread("upkeep", local_jobs),
-            self._make_step_thread("alerts", jobs_asking_all_nodes),
-            self._make_step_thread("reports", jobs_asking_owner),
-        ]
-
-    def _make_source_leases_loop(
-        self, keyring: Keyring, endpoint_keyring: Keyring
-    ) -> StepLoopThread:
+    def _make_source_leases(self, keyring: Keyring, endpoint_keyring: Keyring) -> SourceLeasesStep:
         settings = self._settings
         context = SharedRelayResources(
             db=self._make_step_connection("relay", prefers_indexes=True, patience=0.01),
@@ -411,24 +298,14 @@ class Worker:
             retention=timedelta(days=settings.retention_days),
             clock=monotonic_seconds,
         )
-        sources = self._sources = SourceLeasesStep(
+        return SourceLeasesStep(
             self._upkeep_db,
             context,
             worker_id=self.worker_id,
-            lease=timedelta(seconds=settings.lease_seconds),
+            lease=self._lease,
             endpoint_keyring=endpoint_keyring,
             make_loop=self._make_step_thread,
         )
-        throttled_step = self._idle_detector.run_less_often_when_idle(sources)
-
-        def source_leases_step() -> float:
-            return sources() if sources.has_sources else throttled_step()
-
-        loop = self._make_step_thread(
-            "sources", self._jobs.make_supervised_step("sources", source_leases_step)
-        )
-        sources.wake = loop.wake
-        return loop
 
     def _make_claim_step(self) -> StepFunction:
         throttled_step = self._idle_detector.run_less_often_when_idle(
@@ -538,7 +415,7 @@ class Worker:
             )
             at_exit.callback(server.server_close)
             at_exit.callback(server.shutdown)
-        self._service.set_status(self._status.status_line(), "READY=1")
+        self._service.set_status(self._status_line(), "READY=1")
         for loop in (
             self._stalls_loop,
             self._heartbeat_loop,
@@ -681,14 +558,27 @@ class Worker:
             state=self._state,
             attempts_per_minute=per_minute,
             p95_ms=p95_ms,
-            trouble=self._jobs.hold
-            or next((why for ring in self._keyrings if (why := ring.kms_load_error)), None),
+            trouble=self._describe_trouble(),
             clock=time.time(),
             key_checks=self._key_checks,
             conventions=self._settings.conventions.non_default_send_settings,
             environment=self._settings.environment,
             failing_jobs=dict(self._jobs.failing),
         )
+
+    def _describe_trouble(self) -> str | None:
+        key_errors = (ring.kms_load_error for ring in self._keyrings)
+        return self._jobs.hold or next(filter(None, key_errors), None)
+
+    def _status_line(self) -> str:
+        """Return the line of ``systemctl status``, with the first reason for waiting."""
+        outages = (loop.outage for loop in self._watched_loops)
+        reason = next(filter(None, outages), None) or self._describe_trouble()
+        return f"Waiting: {reason}" if reason else f"Delivering as {self.worker_id}"
+
+    def _send_status(self) -> float:
+        self._service.set_status(self._status_line())
+        return _STATUS_LINE_REFRESH_SECONDS
 
     def _on_outcomes_written(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback
         self._idle_detector.mark_active()

@@ -3,6 +3,7 @@
 import itertools
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import psycopg
 import pytest
@@ -153,7 +154,7 @@ def test_storage_grows_only_with_kept_dead_letters_over_sixty_days(db, link, reb
     jobs = (
         upkeep.StatisticsRollupStep(link, keep=KEEP),
         upkeep.CountDeadLettersStep(link),
-        upkeep.DeleteExpiredRecordsStep(link, keep=KEEP),
+        partial(upkeep.delete_expired_records, link, keep=KEEP),
         expire,
     )
     start = datetime.now(UTC).replace(hour=12) + timedelta(days=1)

@@ -12,10 +12,11 @@ from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import deliveries, event_log, events
+from fencepost.store.history.events import arrange_ref_buckets
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
+from fencepost.worker.jobs import USUAL_PAUSE, in_batches
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.references import MERGE_PAUSE_SECONDS, POLL_SECONDS, ArrangeBucketsStep
 from support.dashboard import start, stop
 from support.factories import make_subscription
 from support.ports import free_port
@@ -129,11 +130,11 @@ def test_a_hash_that_is_locked_during_a_merge_is_still_found(db, db_url, superus
     ids = sorted([send(db, keyring), send(db, keyring)], reverse=True)
     skip_to(db, 321)
     with closing(ReconnectingDbConnection(db_url, schema="public", name="test")) as worker_db:
-        step = ArrangeBucketsStep(worker_db)
+        step = in_batches(worker_db, arrange_ref_buckets, rest=0.2)
         with psycopg.connect(superuser_url) as other:
             lock = "SELECT FROM webhook_hashed_references WHERE event_id = %s FOR UPDATE"
             other.execute(lock, ids[:1])
-            assert [step(), step()] == [MERGE_PAUSE_SECONDS, POLL_SECONDS]
+            assert [step(), step()] == [0.2, USUAL_PAUSE]
             assert sizes(db) == {-1: 2, 1: 2}
             assert found(db, keyring) == ids
             other.rollback()

@@ -18,8 +18,9 @@ from fencepost.store.history.retention import (
     delete_expired_events,
     delete_expired_trails,
 )
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
+from fencepost.worker.retention import DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
 from support.transitions import acting_as, dead_letter, deliver
@@ -206,7 +207,7 @@ def test_retention_step_repeats_until_all_expired_rows_are_deleted(
     pass_time(db, 31 * DAYS)
     link = ReconnectingDbConnection(db_url, name="test retention")
     step = DeleteOldDeliveriesStep(link, keep=KEEP, clock=lambda: 0.0)
-    waits = list(itertools.takewhile(lambda wait: wait < IDLE_POLL_SECONDS, iter(step, None)))
+    waits = list(itertools.takewhile(lambda wait: wait < USUAL_PAUSE, iter(step, None)))
     link.close()
     assert waits
     assert set(left(db).values()) == {0}

@@ -10,8 +10,9 @@ from fencepost.operations.checks.workers import check_retention
 from fencepost.store import connections
 from fencepost.store.history import retention
 from fencepost.store.sending.refused_rows import read_refused_row_groups
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
+from fencepost.worker.retention import DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish
 from support.traffic import send_events
 from support.transitions import acting_as, dead_letter, deliver
@@ -73,7 +74,7 @@ def expire(db, size=retention.FULL_BATCH_SIZE):
 
 
 def finish(step):
-    assert any(step() == IDLE_POLL_SECONDS for _ in range(100))
+    assert any(step() == USUAL_PAUSE for _ in range(100))
 
 
 def entries_read(db, action):

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 
 import psycopg
 import pytest
@@ -13,8 +14,10 @@ from fencepost.store.configuration.secrets import unseal_urls
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import replays
+from fencepost.worker.batch_size import BatchSize
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import ERASURE_POLL_SECONDS, TenantErasureStep
+from fencepost.worker.upkeep import erase_removed_tenants
 from support.factories import fan_out, pass_time
 from support.invariants import check
 from support.transitions import acting_as
@@ -147,8 +150,8 @@ def test_a_worker_continues_where_a_batch_ended(records, db_url):
     with pytest.raises(ConflictError, match="still erasing"):
         change(records, tenants.create_tenant, {})
     db = ReconnectingDbConnection(db_url, name="test")
-    step = TenantErasureStep(db, clock=lambda: 0)
-    assert step() < step() == ERASURE_POLL_SECONDS
+    step = partial(erase_removed_tenants, db, BatchSize(), clock=lambda: 0)
+    assert [step(), step()] == [0.5, USUAL_PAUSE]
     db.close()
     assert tenants.get_tenant(records.conn, "acme").state == "removed"
 

@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from psycopg.errors import QueryCanceled, RaiseException
@@ -13,7 +14,9 @@ from fencepost.store.configuration import tenants
 from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.statistics import dead_groups, rollups
 from fencepost.worker import upkeep
+from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.bulk import BulkDiscardStep
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_subscription, pass_time, refuse, stop_time
 from support.waiting import Clock
@@ -60,10 +63,10 @@ def test_expired_records_are_deleted_in_batches(records, link, monkeypatch):
         "INSERT INTO webhook_answers SELECT '', int4send(n), NULL, now() - n * interval '1 year'"
         " FROM generate_series(0, 3) n"
     )
-    step = upkeep.DeleteExpiredRecordsStep(link, keep=KEEP)
+    step = partial(upkeep.delete_expired_records, link, keep=KEEP)
     count = "SELECT count(*) FROM webhook_answers"
     assert (step(), records.value(count)) == (0, 2)
-    assert (step(), records.value(count)) == (upkeep.IDLE_POLL_SECONDS, 1)
+    assert (step(), records.value(count)) == (USUAL_PAUSE, 1)
 
 
 def test_a_recount_splits_a_large_group_and_stores_only_whole_counts(records, link, monkeypatch):
@@ -75,7 +78,7 @@ def test_a_recount_splits_a_large_group_and_stores_only_whole_counts(records, li
     first, large, last = sorted(records.subscription(name).id for name in "abc")
     dead = [records.dead(sub, 1)[0] for sub in (first, *[large] * 5, last)]
     step = upkeep.CountDeadLettersStep(link)
-    rest = upkeep.DLQ_RECOUNT_INTERVAL_SECONDS
+    rest = USUAL_PAUSE
     assert [(step(), counts()) for _ in range(4)] == [*[(0, [1])] * 3, (rest, [1, 5, 1])]
     for id_ in dead[::3]:
         records.discard(id_)
@@ -133,7 +136,7 @@ def test_an_erasure_that_timed_out_goes_on_in_smaller_batches(records, link, mon
     records.deliveries(records.subscription(tenant="acme").id, 4)
     with records.conn.transaction():
         tenants.remove_tenant(records.conn, "acme", actor="a")
-    step = upkeep.TenantErasureStep(link, clock=Clock())
+    step = partial(upkeep.erase_removed_tenants, link, BatchSize(), clock=Clock())
     time_out_once(records, step, "UPDATE ON webhook_events")
     step()
     assert records.value("SELECT count(erased_at) FROM webhook_events") == 1

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.worker.loop import StepLoopThread
-from fencepost.worker.status import SystemdWatchdogStep
+from fencepost.worker.watchdog import SystemdWatchdogStep
 from fencepost.worker.worker import SystemdNotifier
 
 

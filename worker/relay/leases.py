@@ -55,7 +55,7 @@ class SourceLeasesStep:
         self._lease = lease
         self._endpoint_keyring = endpoint_keyring
         self._make_loop = make_loop
-        self._interval = min(RENEW_INTERVAL_SECONDS, lease.total_seconds() / 3)
+        self.interval = min(RENEW_INTERVAL_SECONDS, lease.total_seconds() / 3)
         self._running_relays: dict[Relay, StepLoopThread] = {}
         self._stopping_relays: dict[Relay, StepLoopThread] = {}
         self._unable_since: dict[Relay, float] = {}
@@ -75,8 +75,8 @@ class SourceLeasesStep:
                 self.has_sources = sources.has_unpaused_source(conn)
             is_taken = self.has_sources and self._take_leases()
         if is_taken or not are_renewed:
-            return min(_SHORT_PAUSE_SECONDS, self._interval)
-        return self._interval
+            return min(_SHORT_PAUSE_SECONDS, self.interval)
+        return self.interval
 
     def stop(self) -> None:
         """End the relays, and release their leases so that another worker can take over at once.
@@ -101,7 +101,7 @@ class SourceLeasesStep:
         due = [
             relay
             for relay in self._running_relays
-            if relay.has_news or valid_until - relay.valid_until >= self._interval / 2
+            if relay.has_news or valid_until - relay.valid_until >= self.interval / 2
         ]
         renewed = self._report(due, lease=self._lease)
         for relay in due:
@@ -123,7 +123,7 @@ class SourceLeasesStep:
         for relay in unable:
             log.warning("source.given_up source=%s", relay.lease.name)
             free_at = now + relay.current_status().backoff
-            self._left_to_others_until[relay.lease.source_id] = free_at + 2 * self._interval
+            self._left_to_others_until[relay.lease.source_id] = free_at + 2 * self.interval
             self._stop_relay(relay)
         try:  # report first: after the abort, a relay no longer knows that it was stuck
             self._report(unable, lease=timedelta())

@@ -19,7 +19,8 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from fencepost.store.sending import bulk, discards
-from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkDiscardStep
+from fencepost.worker.bulk import BulkDiscardStep
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.transitions import acting_as, dead_letter, deliver, fail, replay_during
@@ -109,7 +110,7 @@ def test_discard_affects_only_the_deliveries_that_its_draft_counted(
         ("discard.start", 5), ("discard.draft", 0),
     ]  # fmt: skip
     db.commit()
-    assert step() == IDLE_POLL_SECONDS
+    assert step() == USUAL_PAUSE
 
 
 def test_discard_skips_a_delivery_that_was_replayed_after_the_draft(
@@ -194,7 +195,7 @@ def test_cancel_stops_a_discard_between_batches(
     with acting_as(db, "dashboard"):
         bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
     db.commit()
-    assert step() == IDLE_POLL_SECONDS
+    assert step() == USUAL_PAUSE
     now = bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
     assert (now.state, now.discarded, now.remaining) == ("CANCELLED", 2, 4)
     with pytest.raises(ConflictError, match="not running"), db.transaction():
@@ -228,6 +229,6 @@ def test_worker_skips_a_discard_that_another_worker_has_locked(
     start(db, found)
     with psycopg.connect(superuser_url) as other:
         assert discards.lock_running_discard(other) is not None
-        assert step() == IDLE_POLL_SECONDS
+        assert step() == USUAL_PAUSE
         other.rollback()
     assert finish(db, step, found).discarded == 3

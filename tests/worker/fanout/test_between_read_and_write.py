@@ -14,7 +14,7 @@ from fencepost.store.sending import fanout
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import IndexEventReferencesStep
+from fencepost.worker.upkeep import index_skipped_references
 from support.factories import make_subscription, pass_time
 from support.invariants import check
 from support.postgres import rows_read
@@ -154,7 +154,7 @@ def test_references_without_their_key_are_indexed_by_a_worker_that_has_it(db, wo
     worker("w")()
     assert (len(fanned_out(db)), found(db, theirs, "order:1")) == (1, set())
     pass_time(db, 61)
-    IndexEventReferencesStep(link(), theirs)()
+    index_skipped_references(link(), theirs)
     assert found(db, theirs, "order:1") == {event}
 
 

@@ -1,15 +1,14 @@
 """What was done while the database's clock was fast costs no event once the clock is corrected."""
 
 from contextlib import closing
-from datetime import timedelta
 
 import psycopg
 import pytest
 
 from fencepost.receiver import RefusedError, verify
 from fencepost.store.health import alerts
+from fencepost.store.sending.fanout import correct_future_times
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import DeleteExpiredRecordsStep
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import fan_out, pass_time
@@ -55,8 +54,8 @@ def delivered(settings, db_url, receiver, count):
 
 
 def run_upkeep(db_url):
-    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
-        DeleteExpiredRecordsStep(link, keep=timedelta(days=30))()
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link, link.borrow() as conn:
+        correct_future_times(conn)
 
 
 @pytest.mark.slow
@@ -77,7 +76,7 @@ def test_events_reach_an_endpoint_that_was_edited_under_a_fast_clock(
         if is_reached:
             run_upkeep(db_url)
             pass_time(db, FAST + 1)
-        monkeypatch.setattr(DeleteExpiredRecordsStep, "__call__", lambda _: 60)
+        monkeypatch.setattr("fencepost.worker.schedule.correct_future_times", lambda _: None)
         delivered(settings, db_url, receiver, 5)
     assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(ids)
     commands.run("verify")
@@ -100,7 +99,7 @@ def test_discard_under_a_fast_clock_spares_later_events(
         if is_reached:
             run_upkeep(db_url)
             pass_time(db, FAST + 60)
-        monkeypatch.setattr(DeleteExpiredRecordsStep, "__call__", lambda _: 60)
+        monkeypatch.setattr("fencepost.worker.schedule.correct_future_times", lambda _: None)
         assert delivered(settings, db_url, receiver, 1)[0].header("webhook-id") == id_
     commands.run("subscription", "backfill", "shop", *ACME, "--from=-1d", "--dry-run")
 

@@ -21,7 +21,7 @@ from fencepost.store.sending.settlements import (
 from fencepost.worker.bulk import BulkDiscardStep
 from fencepost.worker.fanout import POLL_WITHOUT_LISTEN_SECONDS, FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import DeleteExpiredRecordsStep
+from fencepost.worker.upkeep import delete_expired_records
 from support.factories import (
     make_deliveries,
     make_subscription,
@@ -192,5 +192,5 @@ def test_upkeep_goes_on_after_a_refused_row_and_past_a_locked_one(db, other, lin
     pass_time(db, 30 * 86_400)
     other.execute("SELECT FROM webhook_keyless_deliveries LIMIT 1 FOR UPDATE")
     with pytest.raises(psycopg.errors.RaiseException):
-        DeleteExpiredRecordsStep(link, keep=timedelta(days=30))()
+        delete_expired_records(link, keep=timedelta(days=30))
     assert [each.count for each in read_missing_encryption_keys(db)] == [1]

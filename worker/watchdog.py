@@ -1,45 +1,14 @@
-"""What a worker tells systemd: the line of ``systemctl status``, and that it does not hang."""
+"""Tells systemd's watchdog that the worker does not hang."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final
 
-from fencepost.encryption.keyring import Keyring
 from fencepost.systemd import SystemdNotifier
 from fencepost.worker.loop import StepLoopThread
 
 log = logging.getLogger("fencepost.worker.worker")  # with the other `worker.` events
-
-_STATUS_LINE_REFRESH_SECONDS: Final = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class SystemdStatusStep:
-    """A step that tells systemd whether the worker is delivering, or what it is waiting for."""
-
-    service: SystemdNotifier
-    worker_id: str
-    loops: Sequence[StepLoopThread]
-    keyrings: Sequence[Keyring]
-    hold: Callable[[], str | None] = lambda: None
-
-    def __call__(self) -> float:
-        """Send the status line to systemd."""
-        self.service.set_status(self.status_line())
-        return _STATUS_LINE_REFRESH_SECONDS
-
-    def status_line(self) -> str:
-        """Return the status line, with the first reason for waiting if there is one."""
-        reasons = [
-            *(loop.outage for loop in self.loops),
-            self.hold(),
-            *(ring.kms_load_error for ring in self.keyrings),
-        ]
-        reason = next(filter(None, reasons), None)
-        return f"Waiting: {reason}" if reason else f"Delivering as {self.worker_id}"
 
 
 class SystemdWatchdogStep:

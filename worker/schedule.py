@@ -1,0 +1,151 @@
+"""The table of a worker's background jobs: what runs on which thread, and how often."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.producer import Producer
+from fencepost.settings import Settings
+from fencepost.store.health import alerts
+from fencepost.store.history.events import arrange_ref_buckets
+from fencepost.store.history.old_records import BATCH_SIZE_BY_KIND
+from fencepost.store.sending.fanout import correct_future_times
+from fencepost.worker import bulk, fleet, health, heartbeat, payload_checks, reindex, routes, upkeep
+from fencepost.worker.batch_size import BatchSize
+from fencepost.worker.claim import ReplayThrottle
+from fencepost.worker.deferrals import ReviewDeferralsStep
+from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.jobs import Job, in_batches
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.relay.leases import SourceLeasesStep
+from fencepost.worker.retention import DeleteOldDeliveriesStep
+
+SHARED_THREADS: Final = ("background", "upkeep", "alerts", "reports")
+"""The threads whose jobs take turns. Any other has one job, which runs at once if it is woken."""
+
+
+def list_jobs(
+    settings: Settings,
+    db: ReconnectingDbConnection,
+    *,
+    worker_id: str,
+    keyring: Keyring,
+    clock: Callable[[], float],
+    in_flight: HeldLeaseRegistry,
+    throttle: ReplayThrottle,
+    on_due: Callable[[], None],
+    checks: payload_checks.PayloadSchemaCheckStep,
+    failing_routes: routes.FailingRoutes,
+    idle_check: IdleDetector,
+    reaper: heartbeat.ExpiredLeaseReaper,
+    rebuilds: reindex.RebuildIndexesStep,
+    sources: SourceLeasesStep,
+) -> list[Job]:
+    """Return every job but mail. The worker passes in the steps that it also uses itself."""
+    url = settings.database_url or ""
+    schema = settings.schema
+    keep = timedelta(days=settings.retention_days)
+    producer = Producer(keyring, schema, settings.node_name)
+    alert_seconds = alerts.EVALUATION_INTERVAL.total_seconds()
+    rollup_seconds = upkeep.STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
+
+    replays = bulk.BulkReplayStep(
+        db, worker_id=worker_id, throttle=throttle, on_new=on_due, clock=clock
+    )
+    rollups = upkeep.StatisticsRollupStep(db, keep=keep)
+    recounts = upkeep.CountDeadLettersStep(db)
+    erasure = partial(upkeep.erase_removed_tenants, db, BatchSize(), clock=clock)
+    retention = DeleteOldDeliveriesStep(db, keep=keep, clock=clock)
+    expiry = partial(upkeep.delete_expired_records, db, keep=keep)
+    references = partial(upkeep.index_skipped_references, db, keyring)
+    buckets = in_batches(db, arrange_ref_buckets, rest=0.2)
+    incidents = health.TrackIncidentsStep(db, worker_id=worker_id)
+    deferrals = ReviewDeferralsStep(db, on_due=on_due, clock=clock)
+    notices = partial(
+        health.send_notices,
+        db,
+        producer,
+        incidents=incidents,
+        keep=keep,
+        operators=settings.alert_emails if settings.smtp_url else None,
+        conventions=settings.conventions,
+    )
+    slowdowns = heartbeat.RecordSlowedSubscriptionsStep(
+        db, worker_id=worker_id, in_flight=in_flight, clock=clock
+    )
+    moves = fleet.RecoverTenantMovesStep(db, url=url, schema=schema, worker_id=worker_id)
+    settling = health.SettleIncidentsStep(db, url=url, schema=schema)
+    alerting = partial(
+        health.update_alerts,
+        db,
+        producer=producer,
+        keep=keep,
+        incidents=incidents,
+        url=url,
+        emails=settings.alert_emails,
+    )
+    reports = fleet.SyncWithOwnerNodeStep(db, url=url, schema=schema)
+
+    jobs = [
+        Job("schema checks", checks, "checks", every=payload_checks.IDLE_POLL_SECONDS),
+        Job("reaper", reaper, "reaper", every=reaper.interval, idle=300),
+        # Jobs with heavy statements share a thread, which leaves CPU for live traffic.
+        Job("replays", replays, "background", every=bulk.IDLE_POLL_SECONDS, idle=300),
+        # Monitoring watches the age of the statistics, so it stays under half a minute.
+        Job("statistics", rollups, "background", every=rollup_seconds, idle=25),
+        Job("discards", bulk.BulkDiscardStep(db), "background", every=1, idle=300),
+        Job("dead letter counts", recounts, "background", every=10, idle=300),
+        Job("erasure", erasure, "background", every=5, idle=300),
+        Job("retention", retention, "background", every=60),
+        # Quick jobs.
+        Job("upkeep", expiry, "upkeep", every=60, idle=300),
+        Job("future times", in_batches(db, correct_future_times), "upkeep", every=60, idle=300),
+        Job("references", references, "upkeep", every=60, idle=300),
+        Job("search index", buckets, "upkeep", every=30, idle=300),
+        Job("incidents", incidents, "upkeep", every=2, idle=300),
+        Job("deferrals", deferrals, "upkeep", every=2, idle=IDLE_WORK_POLL_SECONDS),
+        Job("routes", failing_routes, "upkeep", every=routes.ROUTE_POLL_SECONDS, idle=300),
+        Job("notices", notices, "upkeep", every=alert_seconds),
+        Job("slowdowns", slowdowns, "upkeep", every=heartbeat.SLOWDOWN_REPORT_INTERVAL_SECONDS),
+        Job("moves", moves, "upkeep", every=fleet.UNFINISHED_MOVE_POLL_SECONDS, idle=300),
+        Job("idle check", idle_check, "upkeep", every=1, in_any_environment=True),
+        # Jobs that wait for every node, or for the owner, delay no local ones.
+        Job("accounts", settling, "alerts", every=60, idle=300),
+        Job("alerts", alerting, "alerts", every=alert_seconds),
+        Job("fleet reports", reports, "reports", every=2, idle=300),
+        Job(
+            "sources",
+            sources,
+            "sources",
+            every=sources.interval,
+            idle=300,
+            is_busy=lambda: sources.has_sources,
+        ),
+    ]
+    if settings.rebuild_indexes:
+        jobs.append(Job("indexes", rebuilds, "background", every=reindex.CHECK_SECONDS))
+    if settings.audit_retention_days is not None:
+        keep_audit = max(keep, timedelta(days=settings.audit_retention_days))
+        for kind in BATCH_SIZE_BY_KIND:
+            step = upkeep.AuditRetentionStep(db, kind, keep=keep_audit, clock=clock)
+            jobs.append(Job(f"old {kind}", step, "background", every=6 * 3600))
+    return jobs
+
+
+def list_mail_jobs(settings: Settings, db: ReconnectingDbConnection) -> list[Job]:
+    """Return the jobs that send mail. A worker that stops waits for them last."""
+    if not settings.smtp_url:
+        return []
+    from fencepost.worker.mail import IDLE_POLL_SECONDS, SendMailStep  # noqa: PLC0415 - loads Jinja
+
+    mail = SendMailStep(db, settings, environment=settings.environment)
+    alert_mail = SendMailStep(db, settings, environment=settings.environment, only_operators=True)
+    return [
+        Job("mail", mail, "mail", every=IDLE_POLL_SECONDS, idle=300),
+        Job("alert mail", alert_mail, "alert mail", every=IDLE_POLL_SECONDS, idle=300),
+    ]
