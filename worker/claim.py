@@ -32,7 +32,7 @@ from fencepost.store.sending.leases import (
     find_first_live_positions,
     is_any_waiting,
 )
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.shortlist import MAX_GROUP_SIZE, Shortlist
 from fencepost.worker.start import DeliveryStarter
@@ -169,7 +169,7 @@ class ClaimStep:
         *,
         worker_id: str,
         lease: timedelta,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         starter: DeliveryStarter,
         throttle: ReplayThrottle,
         may_claim: Callable[[], bool],
@@ -193,7 +193,7 @@ class ClaimStep:
         self._is_new_pass = True
         self._has_tenants = False
         self._expects_nothing = False  # if so, a cheap look comes before the next claim
-        self._may_be_held: frozenset[UUID] = frozenset()
+        self._may_be_on_hold: frozenset[UUID] = frozenset()
         self._pass_is_idle = True
         self._claims_in_pass = 0
         # How many tenants (key True) or subscriptions without a tenant (key False) one claim
@@ -233,7 +233,7 @@ class ClaimStep:
                     leased, wait = self._claim_deliveries(conn, live)
                 if leased:
                     self._starter.start_deliveries(conn, leased)
-                if self._may_be_held and self._defer_held_deliveries(conn):
+                if self._may_be_on_hold and self._defer_deliveries_on_hold(conn):
                     return 0
             return wait
 
@@ -250,10 +250,10 @@ class ClaimStep:
         self._has_claimed_everything = True
         return min(MAX_CLAIM_INTERVAL_SECONDS, self._seconds_until_due())
 
-    def _defer_held_deliveries(self, conn: Connection[Any]) -> bool:
+    def _defer_deliveries_on_hold(self, conn: Connection[Any]) -> bool:
         """Move deliveries that are on hold out of the way of the others."""
-        subs = self._may_be_held
-        self._may_be_held = frozenset()
+        subs = self._may_be_on_hold
+        self._may_be_on_hold = frozenset()
         if not defer_held(conn, subs):
             return False
         self._pass_is_idle = False
@@ -378,7 +378,7 @@ class ClaimStep:
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
-        self._may_be_held = claims.may_be_held
+        self._may_be_on_hold = claims.may_be_held
         self._expects_nothing = self._may_look_instead(claims)
         self._is_new_pass = claims.cursor == INITIAL_CLAIM_CURSOR or (
             is_stuck and isinstance(claims.cursor, UUID)

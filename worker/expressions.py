@@ -30,7 +30,7 @@ from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import read_endpoints_by_subscription
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.sending.settlements import LeaseOutcome
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 from fencepost.worker.prepare import (
     EXPRESSION_POSTPONED_REASON,
@@ -86,7 +86,7 @@ class ExpressionQueue:
         lanes: EvaluationScheduler,
         *,
         keyring: Keyring,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         wake: Callable[[bool], None],
         on_done: Callable[[], None],
         clock: Callable[[], float],
@@ -128,13 +128,13 @@ class ExpressionQueue:
         if len(ready) == len(batch) and not self._results:
             return ready, []
         now = self._clock()
-        held = [_DeliveryAwaitingResult(one, now) for one in batch if one.jobs]
-        for one in held:
+        deliveries = [_DeliveryAwaitingResult(one, now) for one in batch if one.jobs]
+        for one in deliveries:
             self._in_flight.keep_renewing_lease_until(
                 one.prepared.claimed.lease, until=now + 4 * MAX_QUEUE_WAIT_SECONDS
             )
         with self._lock:
-            self._submit_next_expressions(held)
+            self._submit_next_expressions(deliveries)
             done = self._results
             self._results = []
         self._wake_evaluator_threads()
@@ -145,7 +145,10 @@ class ExpressionQueue:
         """Release all queued deliveries, because the worker is stopping."""
         with self._lock:
             self._lanes.withdraw_queued_jobs(self._waiting_by_job)
-            remaining = [*self._results, *(held.prepared for held in self._waiting_by_job.values())]
+            remaining = [
+                *self._results,
+                *(waiting.prepared for waiting in self._waiting_by_job.values()),
+            ]
             self._waiting_by_job = {}
             self._results = []
         settlements: list[LeaseOutcome] = []
@@ -181,8 +184,8 @@ class ExpressionQueue:
             LOCKED_ROW_RETRY_SECONDS if self._jobs_with_locked_rows[is_slow] else IDLE_POLL_SECONDS
         )
 
-    def _submit_next_expressions(self, held: Sequence[_DeliveryAwaitingResult]) -> None:
-        tasks = {QueuedJob(waiting.prepared.jobs.pop(0)): waiting for waiting in held}
+    def _submit_next_expressions(self, deliveries: Sequence[_DeliveryAwaitingResult]) -> None:
+        tasks = {QueuedJob(waiting.prepared.jobs.pop(0)): waiting for waiting in deliveries}
         self._waiting_by_job |= tasks
         self._lanes.submit(tasks)
 
@@ -197,18 +200,18 @@ class ExpressionQueue:
         """Submit the transformation of each delivery that passed its filter. Return the rest."""
         finished = {}
         for task in tasks:
-            if (held := self._waiting_by_job.get(task)) is None:
+            if (waiting := self._waiting_by_job.get(task)) is None:
                 continue
-            if held.prepared.jobs and _outcome_if_expression_blocks(task, held) is None:
+            if waiting.prepared.jobs and _outcome_if_expression_blocks(task, waiting) is None:
                 self._submit_next_expressions([self._waiting_by_job.pop(task)])
             else:
-                finished[task] = held
+                finished[task] = waiting
         return finished
 
     def _postpone_overdue_jobs(self) -> dict[QueuedJob, _DeliveryAwaitingResult]:
         cutoff = self._clock() - MAX_QUEUE_WAIT_SECONDS
         tasks = self._lanes.withdraw_queued_jobs(
-            [t for t, held in self._waiting_by_job.items() if held.since < cutoff]
+            [t for t, waiting in self._waiting_by_job.items() if waiting.since < cutoff]
         )
         for task in tasks:
             task.result = EvaluationPostponed(
@@ -222,25 +225,25 @@ class ExpressionQueue:
         """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
         now = self._clock()
         transformed = {
-            task: held
-            for task, held in finished.items()
+            task: waiting
+            for task, waiting in finished.items()
             if isinstance(task.result, TransformedBody)
         }
         outcomes = {
-            task: _outcome_if_expression_blocks(task, held) or held.prepared
-            for task, held in finished.items()
+            task: _outcome_if_expression_blocks(task, waiting) or waiting.prepared
+            for task, waiting in finished.items()
             if task not in transformed
         }
-        for held in finished.values():
-            claimed = held.prepared.claimed
-            if now - held.since > SLOW_EVALUATION_SECONDS and not claimed.is_test:
+        for waiting in finished.values():
+            claimed = waiting.prepared.claimed
+            if now - waiting.since > SLOW_EVALUATION_SECONDS and not claimed.is_test:
                 self._in_flight.reduce_subscription_share(
                     claimed.subscription_id, tenant=claimed.tenant
                 )
         stale = {
-            t: held.prepared
-            for t, held in finished.items()
-            if now - held.since > RECHECK_CONFIG_AFTER_SECONDS
+            t: waiting.prepared
+            for t, waiting in finished.items()
+            if now - waiting.since > RECHECK_CONFIG_AFTER_SECONDS
         }
         if stale or transformed:
             outcomes |= self._release_edited_and_save_bodies(db, finished, stale, transformed)
@@ -274,20 +277,20 @@ class ExpressionQueue:
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Store transformed bodies and attach them. Omit locked deliveries, which are retried."""
         pairs = []
-        for task, held in transformed.items():
+        for task, waiting in transformed.items():
             if isinstance(body := task.result, TransformedBody):
-                held.prepared.content_type = body.content_type
-                held.prepared.body = body.data
-                pairs.append((held.prepared.claimed, body))
+                waiting.prepared.content_type = body.content_type
+                waiting.prepared.body = body.data
+                pairs.append((waiting.prepared.claimed, body))
         stored, errors = bodies.store_transformed_bodies(conn, self._keyring, pairs)
         outcomes: dict[QueuedJob, PreparedDelivery | LeaseOutcome] = {}
-        for task, held in transformed.items():
-            claimed = held.prepared.claimed
+        for task, waiting in transformed.items():
+            claimed = waiting.prepared.claimed
             if claimed.lease.delivery_id in stored:
-                outcomes[task] = held.prepared
+                outcomes[task] = waiting.prepared
             elif error := errors.get(claimed.lease.delivery_id):
-                outcomes[task] = _release_after_store_error(held.prepared, error)
-            elif self._clock() - held.since > LOCKED_ROW_TIMEOUT_SECONDS:
+                outcomes[task] = _release_after_store_error(waiting.prepared, error)
+            elif self._clock() - waiting.since > LOCKED_ROW_TIMEOUT_SECONDS:
                 # The delivery's row is still locked. Release it with no delay: writing the release
                 # waits for that lock anyway.
                 outcomes[task] = settlement_for_release(claimed, "locked", delay=timedelta())
@@ -306,10 +309,10 @@ def _release_after_store_error(delivery: PreparedDelivery, error: Exception) -> 
 
 
 def _outcome_if_expression_blocks(
-    task: QueuedJob, held: _DeliveryAwaitingResult
+    task: QueuedJob, waiting: _DeliveryAwaitingResult
 ) -> LeaseOutcome | None:
     """Return a settlement if the expression rejected the delivery, failed or was postponed."""
-    claimed = held.prepared.claimed
+    claimed = waiting.prepared.claimed
     match task.result:
         case FilterNotMatched(condition):
             return filtered_out_settlement(claimed, condition)

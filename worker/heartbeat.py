@@ -28,7 +28,7 @@ from fencepost.store.sending.workers import (
     write_endpoint_slowdowns,
 )
 from fencepost.worker import hooks, metrics
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class HeartbeatStep:
         *,
         worker_id: str,
         lease: timedelta,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         abort: Callable[[Lease], None],
         describe: Callable[[], HeartbeatReport],
         clock: Callable[[], float],
@@ -130,7 +130,7 @@ class RecordSlowedSubscriptionsStep:
         db: ReconnectingDbConnection,
         *,
         worker_id: str,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         clock: Callable[[], float],
     ) -> None:
         self._db = db

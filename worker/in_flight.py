@@ -68,7 +68,7 @@ _KeyT = TypeVar("_KeyT")
 
 
 @dataclass(slots=True)
-class HeldLease:
+class LeasedDelivery:
     """A delivery that this process has leased."""
 
     claimed: ClaimedDelivery
@@ -88,7 +88,7 @@ class _EndpointSlowdownState:
     failed_at: float
 
 
-class HeldLeaseRegistry:
+class LeaseRegistry:
     """Thread-safe registry of the leases that this process holds.
 
     Args:
@@ -110,7 +110,7 @@ class HeldLeaseRegistry:
         self._slow_starts = SlowStarts(clock)
         self._max_unwritten_outcomes = backlog
         self._clock = clock
-        self._leases: dict[Lease, HeldLease] = {}
+        self._leases: dict[Lease, LeasedDelivery] = {}
         # For each leased suspect, the time until which no other suspect is claimed.
         self._suspects: dict[Lease, float] = {}
         # Open requests by subscription. Tests are left out, because they use none of its share.
@@ -152,15 +152,20 @@ class HeldLeaseRegistry:
             free = self.concurrency - running
             if not is_rationed:
                 max_slots = min(max_slots, max(0, free - self._spare_slots))
-            held = dict(self._requests_by_subscription)
-            boosted = self._boosts.boosted_shares(held)
+            open_requests = dict(self._requests_by_subscription)
+            boosted = self._boosts.boosted_shares(open_requests)
             if only_answering:
                 default_share = 0
                 shares = self._shares.shares_of_answering() | boosted
-                held = {id_: held[id_] for id_ in shares.keys() & held.keys()}
+                open_requests = {
+                    id_: open_requests[id_] for id_ in shares.keys() & open_requests.keys()
+                }
             else:
                 default_share = 1 if is_rationed else self._shares.first
-                shares = self._shares.non_default_shares(held, is_rationed=is_rationed) | boosted
+                shares = (
+                    self._shares.non_default_shares(open_requests, is_rationed=is_rationed)
+                    | boosted
+                )
             now = self._clock()
             if self._claims_paused_until:
                 self._claims_paused_until = {
@@ -171,13 +176,13 @@ class HeldLeaseRegistry:
                 slots=0 if is_behind else min(max_slots, free),
                 share=default_share,
                 shares=shares,
-                held=held,
+                held=open_requests,
                 waited=dict(self._wait_reasons),
                 slots_full_at=self._slots_full_at,
                 takes_replays=takes_replays,
                 may_take_suspect=all(until <= now for until in self._suspects.values()),
                 free=free,
-                tenant_room=self._tenant_claim_limit(held=0),
+                tenant_room=self._tenant_claim_limit(open_requests=0),
                 tenant_rooms=self._claim_limits_by_tenant(),
                 common_room=min(
                     self._free_slots_for_tenant(self._tenantless_request_count),
@@ -209,8 +214,8 @@ class HeldLeaseRegistry:
         with self._lock:
             if not self._is_crowded:
                 return False
-            held = next(islice(self._leases.values(), self.concurrency // 4 - 1, None))
-            return self._clock() - held.since >= CONGESTED_AFTER_SECONDS
+            leased = next(islice(self._leases.values(), self.concurrency // 4 - 1, None))
+            return self._clock() - leased.since >= CONGESTED_AFTER_SECONDS
 
     def list_answering(self) -> tuple[Collection[UUID], int]:
         """Return the subscriptions that succeeded most recently, and the slots that others use."""
@@ -245,13 +250,13 @@ class HeldLeaseRegistry:
                 id_: wait for id_, wait in self._wait_reasons.items() if wait[1] > cutoff
             }
             boosted = self._boosts.boosted_shares(self._requests_by_subscription)
-            for subscription_id, held in self._requests_by_subscription.items():
+            for subscription_id, open_requests in self._requests_by_subscription.items():
                 share = boosted.get(subscription_id) or self._shares.share_of_subscription(
                     subscription_id
                 )
                 # One request proves no wait, and thousands of failing endpoints have just one.
-                if held >= share and (
-                    held > 1 or len(self._wait_reasons) < MAX_CACHED_LOWERED_LIMITS
+                if open_requests >= share and (
+                    open_requests > 1 or len(self._wait_reasons) < MAX_CACHED_LOWERED_LIMITS
                 ):
                     self._record_wait_reason(subscription_id, "slot", claims.now)
             for tenant, room in self._claim_limits_by_tenant().items():
@@ -339,11 +344,11 @@ class HeldLeaseRegistry:
     def free_slot_of_lease(self, lease: Lease) -> bool:
         """Free the slot of a finished delivery and return whether its lease was lost."""
         with self._lock:
-            held = self._leases[lease]
-            if not held.is_settling:
-                held.is_settling = True
-                self._decrement_open_requests(held.claimed)
-            return held.is_lost
+            leased = self._leases[lease]
+            if not leased.is_settling:
+                leased.is_settling = True
+                self._decrement_open_requests(leased.claimed)
+            return leased.is_lost
 
     def is_too_busy_for_claim(self, subscription_id: UUID) -> bool:
         """Return whether a subscription has so many open requests that a claim would skip it."""
@@ -372,25 +377,25 @@ class HeldLeaseRegistry:
         with self._lock:
             if self._open_requests < MIN_IN_FLIGHT_TO_BATCH_FAILURES and is_urgent:
                 return False
-            if (held := self._leases.get(lease)) is None:
+            if (leased := self._leases.get(lease)) is None:
                 return False
             return self._limit_hit_until.keys().isdisjoint(
-                (held.claimed.subscription_id, held.claimed.tenant)
+                (leased.claimed.subscription_id, leased.claimed.tenant)
             )
 
     def remove_leases(self, leases: Iterable[Lease]) -> list[UUID | None]:
-        """Remove leases. Return each one's subscription id, or None if it is a test or not held."""
+        """Remove leases. Return each one's subscription id, or None if it is a test or unknown."""
         subscription_ids: list[UUID | None] = []
         with self._lock:
             for lease in leases:
-                held = self._leases.pop(lease, None)
+                leased = self._leases.pop(lease, None)
                 if self._suspects:
                     self._suspects.pop(lease, None)
-                is_real = held is not None and not held.claimed.is_test
-                subscription_id = held.claimed.subscription_id if held and is_real else None
+                is_real = leased is not None and not leased.claimed.is_test
+                subscription_id = leased.claimed.subscription_id if leased and is_real else None
                 subscription_ids.append(subscription_id)
-                if held is not None and not held.is_settling:
-                    self._decrement_open_requests(held.claimed)
+                if leased is not None and not leased.is_settling:
+                    self._decrement_open_requests(leased.claimed)
             self._lease_removed.notify_all()
         return subscription_ids
 
@@ -402,13 +407,13 @@ class HeldLeaseRegistry:
         with self._lock:
             self._leases[lease].until = until
 
-    def leases_finished_or_not_held(self, leases: Iterable[Lease]) -> list[Lease]:
-        """Return the given leases that already have an outcome or are no longer held."""
+    def leases_finished_or_gone(self, leases: Iterable[Lease]) -> list[Lease]:
+        """Return the given leases that already have an outcome or are gone."""
         with self._lock:
             return [
                 lease
                 for lease in leases
-                if not (held := self._leases.get(lease)) or held.is_settling
+                if not (leased := self._leases.get(lease)) or leased.is_settling
             ]
 
     def mark_leases_lost(self, leases: Iterable[Lease]) -> list[Lease]:
@@ -418,13 +423,15 @@ class HeldLeaseRegistry:
         """
         with self._lock:
             lost = [
-                held
+                leased
                 for lease in leases
-                if (held := self._leases.get(lease)) and not held.is_lost and not held.is_settling
+                if (leased := self._leases.get(lease))
+                and not leased.is_lost
+                and not leased.is_settling
             ]
-            for held in lost:
-                held.is_lost = True
-            return [held.claimed.lease for held in lost]
+            for leased in lost:
+                leased.is_lost = True
+            return [leased.claimed.lease for leased in lost]
 
     def leases_to_renew(self) -> list[Lease]:
         """Return the leases that the heartbeat should renew.
@@ -436,8 +443,8 @@ class HeldLeaseRegistry:
         with self._lock:
             return [
                 lease
-                for lease, held in self._leases.items()
-                if not held.is_lost and (held.is_settling or held.until > now)
+                for lease, leased in self._leases.items()
+                if not leased.is_lost and (leased.is_settling or leased.until > now)
             ]
 
     @property
@@ -456,11 +463,11 @@ class HeldLeaseRegistry:
         """Return the seconds until the lease of the last open request is no longer renewed."""
         now = self._clock()
         with self._lock:
-            ends = (held.until for held in self._leases.values() if not held.is_settling)
+            ends = (leased.until for leased in self._leases.values() if not leased.is_settling)
             return max(ends, default=now) - now
 
     def wait_until_no_leases(self, timeout: float) -> bool:
-        """Wait until no lease is held. Return False on timeout."""
+        """Wait until no lease is left. Return False on timeout."""
         with self._lock:
             return self._lease_removed.wait_for(lambda: not self._leases, timeout)
 
@@ -469,7 +476,7 @@ class HeldLeaseRegistry:
     ) -> None:
         now = self._clock()
         for claimed in leased:
-            self._leases[claimed.lease] = HeldLease(claimed, until, since=now)
+            self._leases[claimed.lease] = LeasedDelivery(claimed, until, since=now)
             if claimed.is_suspect:
                 is_alone = claimed.expiries >= EXPIRIES_UNTIL_CLAIMED_ALONE
                 self._suspects[claimed.lease] = (
@@ -528,14 +535,15 @@ class HeldLeaseRegistry:
         minimum = 0 if open_requests else 1
         return max(minimum, (2 * free_slots - open_requests) // 3)
 
-    def _tenant_claim_limit(self, held: int) -> int:
-        return min(self._turns.of_tenant(), self._free_slots_for_tenant(held))
+    def _tenant_claim_limit(self, open_requests: int) -> int:
+        return min(self._turns.of_tenant(), self._free_slots_for_tenant(open_requests))
 
     def _claim_limits_by_tenant(self) -> dict[str, int]:
         rooms = {
-            held: self._tenant_claim_limit(held) for held in set(self._requests_by_tenant.values())
+            count: self._tenant_claim_limit(count)
+            for count in set(self._requests_by_tenant.values())
         }
-        return {tenant: rooms[held] for tenant, held in self._requests_by_tenant.items()}
+        return {tenant: rooms[count] for tenant, count in self._requests_by_tenant.items()}
 
     def _record_wait_reason(
         self, party: SubscriptionOrTenantId, reason: str, now: datetime

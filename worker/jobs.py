@@ -74,25 +74,29 @@ class BackgroundJobSupervisor:
     """Tracks which of a worker's jobs keep failing, and pauses jobs in the wrong environment."""
 
     def __init__(self, environment: str) -> None:
-        self.hold: str | None = None
-        """Why all jobs are on hold, or None if they may run."""
+        self.wrong_environment: str | None = None
+        """How the database's environment differs from ours, or None if jobs may run."""
         self.failing: dict[str, str] = {}
         """The last error of each job that keeps failing."""
         self._environment = environment
 
     def pause_if_wrong_environment(self, names: Sequence[str]) -> None:
-        """Put all jobs on hold unless the database lists this worker's environment in ``names``."""
-        hold = (
+        """Pause all jobs unless the database lists this worker's environment in ``names``."""
+        mismatch = (
             None
             if self._environment in names
             else explain_environment_mismatch(self._environment, names)
         )
-        if hold and hold != self.hold:
-            log.error("worker.held reason=%r advice=%r", hold, ENVIRONMENT_MISMATCH_ADVICE)
+        if mismatch and mismatch != self.wrong_environment:
+            log.error(
+                "worker.wrong_environment reason=%r advice=%r",
+                mismatch,
+                ENVIRONMENT_MISMATCH_ADVICE,
+            )
             self.failing.clear()  # paused jobs do not run, so they could never clear their errors
-        elif self.hold and not hold:
-            log.info("worker.released")
-        self.hold = hold
+        elif self.wrong_environment and not mismatch:
+            log.info("worker.environment_accepted")
+        self.wrong_environment = mismatch
 
     def track_failures(self, name: str, step: StepFunction) -> StepFunction:
         """Wrap a step to count its failures. A database outage does not count."""
@@ -116,9 +120,9 @@ class BackgroundJobSupervisor:
         return tracked_step
 
     def make_supervised_step(self, name: str, step: StepFunction) -> StepFunction:
-        """Wrap a step to count its failures, and to skip it while jobs are on hold."""
+        """Wrap a step to count its failures, and to skip it in the wrong environment."""
         tracked_step = self.track_failures(name, step)
-        return lambda: _PAUSED_JOB_POLL_SECONDS if self.hold else tracked_step()
+        return lambda: _PAUSED_JOB_POLL_SECONDS if self.wrong_environment else tracked_step()
 
 
 def _describe_error(error: Exception) -> str:

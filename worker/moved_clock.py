@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from fencepost.worker import __main__ as program
 from fencepost.worker import worker
-from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import StepLoopThread
 from fencepost.worker.stalls import ProcessFreezeDetector
 
@@ -48,16 +47,16 @@ class _Loop(StepLoopThread):
 _wake_events: Final[dict[str, _WakeEvent]] = {}
 
 
-def _take_turns(events: list[_WakeEvent], in_flight: HeldLeaseRegistry) -> bool:
+def _take_turns(events: list[_WakeEvent], owner: worker.Worker) -> bool:
     """Wake these loops. Return whether they came to rest in time, with every outcome written."""
     until = time.monotonic() + _BUSY_AFTER_SECONDS
     tick = threading.Event()
     for event in events:
         event.set()
     while (left := until - time.monotonic()) > 0:
-        if all(each.is_resting for each in events) and in_flight.wait_until_no_leases(0):
+        if all(each.is_resting for each in events) and owner.in_flight.wait_until_no_leases(0):
             return True
-        in_flight.wait_until_no_leases(left)
+        owner.in_flight.wait_until_no_leases(left)
         tick.wait(0.001)
     return False
 
@@ -74,8 +73,8 @@ class _Worker(worker.Worker):
         for line in sys.stdin:
             _Worker.ahead = float(line)
             # The heartbeat goes first, since a worker without a recent one claims nothing.
-            _take_turns([_wake_events["heartbeat"]], self.in_flight)
-            sys.stdout.write("resting\n" if _take_turns(events, self.in_flight) else "busy\n")
+            _take_turns([_wake_events["heartbeat"]], self)
+            sys.stdout.write("resting\n" if _take_turns(events, self) else "busy\n")
             sys.stdout.flush()
         stop.set()
 

@@ -31,7 +31,7 @@ from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Leas
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import effective_user_agent
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.prepare import MAX_CACHED_ENDPOINTS, PreparedDelivery, settlement_for_release
 from fencepost.worker.send import client_certificate_and_key
 from fencepost.worker.transport.base import Transport
@@ -132,7 +132,7 @@ class TokenCache:
         self,
         transport: Transport,
         *,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         on_answer: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:

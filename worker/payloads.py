@@ -17,7 +17,7 @@ from fencepost.store.sending.leases import (
     SealedPayload,
     read_sealed_payloads,
 )
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 
 MAX_UNBUDGETED_PAYLOAD_BYTES: Final = 16 * 1024
 """Payloads up to this size bypass the memory budget: the concurrency limit bounds their total."""
@@ -49,7 +49,7 @@ class PayloadMemoryBudget:
     remain free, and all subscriptions without a tenant count as one. The caller must hold a lock.
     """
 
-    def __init__(self, in_flight: HeldLeaseRegistry, *, budget: int) -> None:
+    def __init__(self, in_flight: LeaseRegistry, *, budget: int) -> None:
         self._in_flight = in_flight
         self._budget = budget
         self._used_bytes = 0
@@ -154,9 +154,9 @@ class PayloadMemoryBudget:
         return True
 
     def _free_memory_of_finished(self) -> None:
-        for lease in self._in_flight.leases_finished_or_not_held(self.waiting):
+        for lease in self._in_flight.leases_finished_or_gone(self.waiting):
             del self.waiting[lease]
-        for lease in self._in_flight.leases_finished_or_not_held(self._reservations):
+        for lease in self._in_flight.leases_finished_or_gone(self._reservations):
             request = self._reservations.pop(lease)
             own_body_size = request.size if request.has_own_body else 0
             self._add_to_used_bytes(request.claimed.tenant, -own_body_size)

@@ -19,7 +19,7 @@ from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.jobs import Job, in_batches
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.leases import SourceLeasesStep
@@ -36,7 +36,7 @@ def list_jobs(
     worker_id: str,
     keyring: Keyring,
     clock: Callable[[], float],
-    in_flight: HeldLeaseRegistry,
+    in_flight: LeaseRegistry,
     throttle: ReplayThrottle,
     on_due: Callable[[], None],
     checks: payload_checks.PayloadSchemaCheckStep,

@@ -34,7 +34,7 @@ from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.request import build_request_headers
 from fencepost.traces import extract_trace_id
 from fencepost.worker import hooks
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.prepare import (
     DecryptedEndpoint,
     KeyOrProxyOutageBackoff,
@@ -167,7 +167,7 @@ class DeliverySender:
         self,
         transport: Transport,
         *,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         settle: Callable[[LeaseOutcome], None],
         endpoint_keyring: Keyring,
         keep_responses: str,
@@ -231,7 +231,7 @@ class DeliverySender:
         was_lost = self._in_flight.free_slot_of_lease(sent.prepared.claimed.lease)
         try:
             settlement = decide_attempt_outcome(sent, reply, rng=self._rng, was_lost=was_lost)
-        except Exception:  # a bug must not leave the lease held forever
+        except Exception:  # a bug must not leave the delivery leased forever
             log.exception("delivery.unjudged delivery=%s", sent.attempted.id)
             settlement = internal_error_settlement(sent, reply)
         if settlement.error is not None:

@@ -32,7 +32,7 @@ from fencepost.store.sending.settlements import (
     record_missing_encryption_keys,
 )
 from fencepost.worker import hooks, metrics
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE_REASON
 from fencepost.worker.releases import ReleaseReasonRecorder
@@ -88,7 +88,7 @@ class OutcomeWriter:
         db: ReconnectingDbConnection,
         *,
         worker_id: str,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         throughput: RequestRateTracker,
         on_taken: Callable[[], None],
         on_settled: Callable[[bool], None],
@@ -110,7 +110,7 @@ class OutcomeWriter:
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
     def queue_outcome(self, settlement: LeaseOutcome) -> None:
-        """Queue a settlement without blocking. ``HeldLeaseRegistry`` bounds the queue's length."""
+        """Queue a settlement without blocking. ``LeaseRegistry`` bounds the queue's length."""
         is_urgent = not (settlement.cause is Cause.SUCCEED or _has_long_delay(settlement))
         can_wait = self._in_flight.may_outcome_wait_for_batch(settlement.lease, is_urgent=is_urgent)
         self._queue.put(settlement, can_wait=can_wait)

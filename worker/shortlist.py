@@ -21,7 +21,7 @@ from psycopg import Connection
 from fencepost.models import Lease
 from fencepost.store.sending.leases import ClaimResult, SubscriptionOrTenantId
 from fencepost.store.sending.shortlist import DueSubscription, NewDeliveries, list_due
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.shares import HANGING_SLOT_FRACTION
 
 MIN_UNLISTED = 200
@@ -42,7 +42,7 @@ _RATION_FOR_SECONDS: Final = 30.0  # after the worker was last congested
 class Shortlist:
     """Chooses the subscriptions and tenants that each pass of claims visits."""
 
-    def __init__(self, in_flight: HeldLeaseRegistry, clock: Callable[[], float]) -> None:
+    def __init__(self, in_flight: LeaseRegistry, clock: Callable[[], float]) -> None:
         self._in_flight = in_flight
         self._clock = clock
         self.parties: set[SubscriptionOrTenantId] | None = None
@@ -132,7 +132,7 @@ class Shortlist:
     def _room_for_failing(self) -> int:
         """Failing ones get half of the slots, or less while others wait that may be healthy."""
         leases = self._leases_of_failing
-        leases.difference_update(self._in_flight.leases_finished_or_not_held(leases))
+        leases.difference_update(self._in_flight.leases_finished_or_gone(leases))
         fraction = 1 / 8 if self._unproven else HANGING_SLOT_FRACTION
         slots = math.ceil(self._in_flight.concurrency * fraction)
         return min(self._group_size, slots - len(leases))

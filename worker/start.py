@@ -24,7 +24,7 @@ from fencepost.store.sending.leases import (
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import hooks, metrics
 from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payloads import MAX_UNBUDGETED_PAYLOAD_BYTES, PayloadMemoryBudget
@@ -90,7 +90,7 @@ class DeliveryStarter:
         *,
         worker_id: str,
         lease: timedelta,
-        in_flight: HeldLeaseRegistry,
+        in_flight: LeaseRegistry,
         preparer: DeliveryPreparer,
         payloads: PayloadMemoryBudget,
         expressions: ExpressionQueue,

@@ -38,7 +38,7 @@ from fencepost.worker.heartbeat import (
     HeartbeatStep,
 )
 from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.jobs import BackgroundJobSupervisor, Job
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
@@ -120,7 +120,7 @@ class Worker:
         self._is_stopping = threading.Event()
         self._lease_renewal_seconds = settings.deadline_seconds + OUTCOME_WRITE_GRACE_SECONDS
         self._transport = transport or make_transport(settings)
-        self.in_flight = HeldLeaseRegistry(
+        self.in_flight = LeaseRegistry(
             concurrency=settings.concurrency,
             share=settings.max_in_flight_per_subscription,
             backlog=4 * settings.concurrency,
@@ -322,7 +322,7 @@ class Worker:
     def _may_claim(self) -> bool:
         # Claim nothing without encryption keys, because responses must be stored encrypted.
         has_keys = all(ring.can_seal for ring in self._keyrings)
-        return has_keys and self.is_healthy and not self._jobs.hold
+        return has_keys and self.is_healthy and not self._jobs.wrong_environment
 
     def _make_expression_queue(self, keyring: Keyring) -> ExpressionQueue:
         expressions = ExpressionQueue(
@@ -536,7 +536,8 @@ class Worker:
         return db
 
     def _fetch_holds(self, conn: Connection[Any]) -> None:
-        if not self._jobs.hold:  # a copy from another environment must not contact that fleet
+        # A copy from another environment must not contact that fleet.
+        if not self._jobs.wrong_environment:
             fetch_holds(conn, url=self._settings.database_url or "", schema=self._settings.schema)
 
     def _close_idle_db_connections(self) -> None:
@@ -568,7 +569,7 @@ class Worker:
 
     def _describe_trouble(self) -> str | None:
         key_errors = (ring.kms_load_error for ring in self._keyrings)
-        return self._jobs.hold or next(filter(None, key_errors), None)
+        return self._jobs.wrong_environment or next(filter(None, key_errors), None)
 
     def _status_line(self) -> str:
         """Return the line of ``systemctl status``, with the first reason for waiting."""

@@ -109,7 +109,7 @@ FAULTS: Final = [
     Fault(
         "the heartbeat renews blindly, past the deadline of the request",
         "worker/in_flight.py",
-        "held.is_settling or held.until > now",
+        "leased.is_settling or leased.until > now",
         "True",
         ("tests/worker/leases/test_in_flight.py",),
     ),

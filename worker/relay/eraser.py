@@ -42,7 +42,7 @@ class SourceEraser:
         if not self._erasures and self._clock() >= self._next_scan_at:
             queues = self._writer.run_on_nodes(lambda conn: erasures.list_queued(conn, self._lease))
             self._erasures = [each for queue in queues for each in queue]
-            self._postpone(self._writer.held)
+            self._postpone(self._writer.blocked)
             self._after = ID_BELOW_ALL_ROWS
         if not self._erasures:
             return False
@@ -112,5 +112,5 @@ class SourceEraser:
                 certain.append(row)
             elif is_removed or is_repeat:
                 likely.append(row)
-        self._postpone(self._writer.held)
+        self._postpone(self._writer.blocked)
         return certain, likely

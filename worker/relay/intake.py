@@ -142,8 +142,8 @@ class SourceEventWriter:
             whether there were any.
 
     Attributes:
-        held: the tenants whose node did not accept a row, with that node's name. While a tenant is
-            held, its later rows must not be written, or they would overtake that row.
+        blocked: the tenants whose node did not accept a row, with that node's name. Their later
+            rows must not be written, or they would overtake that row.
         max_payload_bytes: the installation's limit, as last read.
     """
 
@@ -154,7 +154,7 @@ class SourceEventWriter:
         *,
         unmark: Callable[[datetime], bool],
     ) -> None:
-        self.held: dict[str, str | None] = {}
+        self.blocked: dict[str, str | None] = {}
         self.max_payload_bytes = 0
         self.nodes = NodeConnections(
             self._connect_to_node, clock=context.clock, pools=context.node_pools
@@ -191,15 +191,15 @@ class SourceEventWriter:
         return results
 
     def resume_reachable_tenants(self) -> bool:
-        """Release the held tenants whose node is reachable. Return whether there were any."""
+        """Unblock the tenants whose node is reachable. Return whether there were any."""
         for node in self._fleet:
             if node.name in self.nodes.away:
                 self.nodes.get_or_connect(node)
         reachable_tenants = [
-            tenant for tenant, node in self.held.items() if node not in self.nodes.away
+            tenant for tenant, node in self.blocked.items() if node not in self.nodes.away
         ]
         for tenant in reachable_tenants:
-            del self.held[tenant]
+            del self.blocked[tenant]
         return bool(reachable_tenants)
 
     def write_rows_as_events(self, rows: Sequence[Row]) -> BatchWriteResult:
@@ -244,7 +244,7 @@ class SourceEventWriter:
                     replace(row, is_left=True) if identity.is_left else row
                 )
                 continue
-            if row.tenant in self.held:
+            if row.tenant in self.blocked:
                 continue
             repeats = by_id.setdefault(identity.id, [])
             repeats.append(row)
@@ -264,12 +264,12 @@ class SourceEventWriter:
     def _finish_round(
         self, by_id: dict[UUID, list[Row]], writes: _Writes, outcome: BatchWriteResult
     ) -> list[Row]:
-        """Count the committed rows as done, and return the others unless their tenant is held."""
+        """Count the committed rows as done. Return the others unless their tenant is blocked."""
         rest = []
         for id_, repeats in by_id.items():
             if at := writes.committed.pop(id_, None):
                 outcome.done[at] += repeats
-            elif repeats[0].tenant not in self.held:
+            elif repeats[0].tenant not in self.blocked:
                 rest += repeats
         return rest
 
@@ -284,7 +284,7 @@ class SourceEventWriter:
         identities = identifier.identify(rows, prepared.taken)
         for tenant, node in prepared.homes.items():
             if node in identifier.unasked:
-                self.held[tenant] = node
+                self.blocked[tenant] = node
         return identities
 
     def _is_forgotten(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
@@ -327,14 +327,14 @@ class SourceEventWriter:
             if writes.skipped and row.event_id in writes.skipped:
                 at, objection = writes.skipped.pop(row.event_id)
                 _check_repeat(row, objection)
-                if not self._hold_if_event_is_moving(row, prepared):
+                if not self._block_if_event_is_moving(row, prepared):
                     writes.committed[row.event_id] = at or prepared.now
                 return None
             content = rules.validate_row(row, prepared.rules)
         except RowRefusedError as error:
             if error.code in _CHANGEABLE_RULES and self._is_kept_repeat(row, prepared):
                 writes.committed[row.event_id] = prepared.now
-            elif row.tenant not in self.held:
+            elif row.tenant not in self.blocked:
                 writes.refused.append((row, error))
             return None
         event = NewEvent(
@@ -348,13 +348,13 @@ class SourceEventWriter:
         )
         return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.trace)
 
-    def _hold_if_event_is_moving(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
-        """Hold a row's tenant while its id belongs to an event that no node can show to compare."""
+    def _block_if_event_is_moving(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
+        """Block a row's tenant while its id belongs to an event that no node can show us."""
         if prepared.is_fleet and row.tenant is not None:
             key = self._read_key(row, prepared)
             if key and key.event_id == row.event_id:
-                self.held[row.tenant] = prepared.homes.get(row.tenant)
-        return row.tenant in self.held
+                self.blocked[row.tenant] = prepared.homes.get(row.tenant)
+        return row.tenant in self.blocked
 
     def _is_kept_repeat(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
         """Return whether a kept row repeats a key. It made no event, so later rules spare it."""
@@ -364,13 +364,13 @@ class SourceEventWriter:
         return key is not None and key.is_repeated_by(row, self._context.producer.keyring)
 
     def _read_key(self, row: Row, prepared: OwnerFactsForBatch) -> StoredKey | None:
-        """Read a row's idempotency key from its tenant's node, or hold the tenant."""
+        """Read a row's idempotency key from its tenant's node, or block the tenant."""
         node = prepared.homes.get(row.tenant or "")
         try:
             with self._use_node_connection(node) as conn:
                 return intake.read_key(conn, row)
         except NodeUnreachableError:
-            self.held[row.tenant or ""] = node
+            self.blocked[row.tenant or ""] = node
         except (UnicodeError, psycopg.DataError):  # our encoding cannot have such a key
             pass
         return None
@@ -379,13 +379,13 @@ class SourceEventWriter:
         self, name: str | None, batch: Sequence[ValidatedOutboxRow], writes: _Writes
     ) -> None:
         """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
-        batch = [accepted for accepted in batch if accepted.row.tenant not in self.held]
+        batch = [accepted for accepted in batch if accepted.row.tenant not in self.blocked]
         if not batch:
             return
         try:
             written = self._write_batch(name, batch)
         except NodeUnreachableError:
-            self.held |= {accepted.row.tenant or "": name for accepted in batch}
+            self.blocked |= {accepted.row.tenant or "": name for accepted in batch}
         except psycopg.Error as error:
             if as_wrong_node_error(error) is None and not isinstance(error, _INVALID_ROW_ERRORS):
                 raise
@@ -407,7 +407,7 @@ class SourceEventWriter:
             self._publish_to_node(name, batch[: len(batch) // 2], writes)
             self._publish_to_node(name, batch[len(batch) // 2 :], writes)
         elif as_wrong_node_error(error) is not None:
-            self.held[batch[0].row.tenant or ""] = name
+            self.blocked[batch[0].row.tenant or ""] = name
         else:
             objection = RowRefusedError(RefusalCode.INVALID, first_line_of_error(error))
             writes.skipped[batch[0].row.event_id] = None, objection

@@ -68,7 +68,7 @@ class SourceReader:
         self._keeps_rows = lease.keep_seconds > 0
         self._turns = Turns()
         self._file: int | None = None
-        self._first_held_row_id: int | None = None
+        self._first_blocked_row_id: int | None = None
         self._released_at = -math.inf
         self._count_tenants_at = -math.inf
 
@@ -101,7 +101,7 @@ class SourceReader:
         if read.is_full:
             self._let_tenants_take_turns(track, read.rows[-1].id, outcome.slowest_tenant)
         has_more = bool(track.tenants or self._turns.sides) or read.stopped_at is not None
-        if has_more or self.event_writer.held:
+        if has_more or self.event_writer.blocked:
             self._measure_backlog()
         else:
             self.caught_up = LocalAndSourceTime(read.began, read.ended.theirs)
@@ -113,7 +113,7 @@ class SourceReader:
         """Return the parameters of any read of the outbox table."""
         limit = self.event_writer.max_payload_bytes + _ROW_OVERHEAD_BYTES
         return OutboxReadParams(
-            list(self.event_writer.held), max(limit, MAX_SOURCE_ROW_READ_BYTES), self.caught_up
+            list(self.event_writer.blocked), max(limit, MAX_SOURCE_ROW_READ_BYTES), self.caught_up
         )
 
     def remove_relayed_rows(self, outcome: BatchWriteResult, *, is_kept: bool) -> None:
@@ -154,8 +154,8 @@ class SourceReader:
             read.open_transactions,
             stopped_at=read.stopped_at,
             # A snapshot lists a transaction only once a later one has ended. Removing the newest
-            # row sees to that, unless it is held.
-            newest_id=None if self.event_writer.held else read.newest_id,
+            # row sees to that, unless it is blocked.
+            newest_id=None if self.event_writer.blocked else read.newest_id,
             began=read.began,
             ended=read.ended.ours,
         )
@@ -184,7 +184,7 @@ class SourceReader:
         ):
             return
         tracks = (self._turns.main, *self._turns.sides)
-        starts = (self._first_held_row_id, *(track.behind_at for track in tracks))
+        starts = (self._first_blocked_row_id, *(track.behind_at for track in tracks))
         known = (id_ for id_ in starts if id_ is not None)
         first = min(known, default=self._turns.main.cursor.next_read_lower_bound)
         with self.source.borrow_outbox() as outbox:
@@ -194,23 +194,23 @@ class SourceReader:
     def _record_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchWriteResult) -> None:
         finished_ids = {row.id for row in outcome.relayed_or_refused_rows}
         waiting = [row.id for row in rows if row.id not in finished_ids]
-        if self._first_held_row_id is not None:
-            waiting.append(self._first_held_row_id)
-        self._first_held_row_id = min(waiting, default=None)
+        if self._first_blocked_row_id is not None:
+            waiting.append(self._first_blocked_row_id)
+        self._first_blocked_row_id = min(waiting, default=None)
 
     def _resume_reachable_tenants(self) -> None:
-        """Release the held tenants whose node is reachable, and reread the outbox from its start.
+        """Unblock the tenants whose node is reachable, and reread the outbox from its start.
 
         The cursor has already passed their rows. The pause limits the time spent on such sweeps.
         """
         pause = max(_MIN_BLOCKED_TENANT_RETRY_SECONDS, 5 * self._turns.main.cursor.sweep_seconds)
-        if not self.event_writer.held or self._clock() < self._released_at + pause:
+        if not self.event_writer.blocked or self._clock() < self._released_at + pause:
             return
         self._released_at = self._clock()
         if self.event_writer.resume_reachable_tenants():
             self._turns.restart_from_beginning()
-        if not self.event_writer.held:
-            self._first_held_row_id = None
+        if not self.event_writer.blocked:
+            self._first_blocked_row_id = None
 
     def _requeue_relayed_rows(self, since: datetime) -> bool:
         """Requeue the rows relayed after ``since`` whose event or refusal is missing."""

@@ -189,7 +189,7 @@ class Relay:
         away = [
             f"node {name} is away: {why}" for name, why in self._event_writer.nodes.away.items()
         ]
-        if away and self._event_writer.held:
+        if away and self._event_writer.blocked:
             self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
         else:
             self._report_problem_if_changed(self._source.claim.problem)
@@ -208,7 +208,7 @@ class Relay:
             return 0
         self._source.reset_statement_timeout()
         is_busy = (
-            self._event_writer.held
+            self._event_writer.blocked
             or self._clock() < self._reader.last_row_at + _FAST_POLL_DURATION_SECONDS
         )
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS

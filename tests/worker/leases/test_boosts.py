@@ -10,7 +10,7 @@ import pytest
 from fencepost.models import Lease
 from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
 from fencepost.store.sending.workers import EndpointSlowdownCause
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.shares import (
     BOOST_IDLE_EXPIRY_SECONDS,
     MAX_BOOSTED_CONCURRENCY,
@@ -26,7 +26,7 @@ class Backlog:
 
     def __init__(self, share=None, concurrency=1000):
         self.now = 0.0
-        self.in_flight = HeldLeaseRegistry(
+        self.in_flight = LeaseRegistry(
             concurrency=concurrency, share=share, backlog=9, clock=lambda: self.now
         )
 

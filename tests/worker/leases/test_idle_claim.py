@@ -22,7 +22,7 @@ from fencepost.worker.claim import (
     ReplayThrottle,
 )
 from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payloads import PayloadMemoryBudget
@@ -48,7 +48,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
     """A claim step; its clock stands still, and so does the database's."""
     link, chosen = ReconnectingDbConnection(db_url, name="claim"), settings(db_url)
     endpoint_keyring = chosen.endpoint_keyring()
-    in_flight = HeldLeaseRegistry(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
+    in_flight = LeaseRegistry(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
     transport = make_transport(chosen)
     starter = DeliveryStarter(
         worker_id="w",

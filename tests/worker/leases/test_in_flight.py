@@ -1,4 +1,4 @@
-"""HeldLeaseRegistry: free capacity, lease renewal, and which outcomes may wait for a batch."""
+"""LeaseRegistry: free capacity, lease renewal, and which outcomes may wait for a batch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fencepost.worker.in_flight import (
     MIN_IN_FLIGHT_TO_BATCH_FAILURES,
     RECENT_LIMIT_HIT_WINDOW_SECONDS,
     SUSPECT_CLAIM_INTERVAL_SECONDS,
-    HeldLeaseRegistry,
+    LeaseRegistry,
 )
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
@@ -38,8 +38,8 @@ def claims(*claimed: ClaimedDelivery, now: datetime = NOW) -> ClaimResult:
     )
 
 
-def new_registry(now: float = 0.0) -> HeldLeaseRegistry:
-    return HeldLeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now)
+def new_registry(now: float = 0.0) -> LeaseRegistry:
+    return LeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now)
 
 
 def test_new_registry_has_all_slots_free() -> None:
@@ -104,7 +104,7 @@ def test_one_suspect_at_a_time_until_it_is_settled() -> None:
 
 def test_hanging_suspect_blocks_other_suspects_only_if_claimed_alone():
     now = [0.0]
-    registry = HeldLeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
+    registry = LeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
     for expiries in (EXPIRIES_UNTIL_CLAIMED_ALONE - 1, EXPIRIES_UNTIL_CLAIMED_ALONE):
         registry.register_claim_and_limit_hits(
             claims(replace(make(is_suspect=True), expiries=expiries)), until=9
@@ -152,7 +152,7 @@ def test_limit_hit_is_forgotten_after_ten_minutes() -> None:
     ("concurrency", "share", "at_most"), [(1, 32, 1), (4, 32, 3), (16, 32, 12), (64, 32, 32)]
 )
 def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_most: int) -> None:
-    registry = HeldLeaseRegistry(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
+    registry = LeaseRegistry(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
     sub = uuid4()
     for _ in range(100):
         registry.adapt_subscription_share(sub, None)
@@ -160,8 +160,8 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     assert room.shares.get(sub, room.share) == at_most
 
 
-def busy_registry(now: list[float]) -> tuple[HeldLeaseRegistry, list[ClaimedDelivery]]:
-    registry = HeldLeaseRegistry(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
+def busy_registry(now: list[float]) -> tuple[LeaseRegistry, list[ClaimedDelivery]]:
+    registry = LeaseRegistry(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
     held = [make() for _ in range(MIN_IN_FLIGHT_TO_BATCH_FAILURES)]
     registry.register_claim_and_limit_hits(claims(*held), until=9)
     return registry, held

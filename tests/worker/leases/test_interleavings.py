@@ -30,7 +30,7 @@ from fencepost.store.sending.settlements import (
     pause_after_410_gone,
     record_lease_outcomes,
 )
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.transitions import LEASE, attempt_claimed, claim, fenced
 
@@ -132,7 +132,7 @@ def test_heartbeat_reports_only_the_older_lease_of_a_delivery_as_lost(db: Connec
 
 
 def test_marking_a_lease_lost_keeps_the_newer_lease_of_its_delivery() -> None:
-    registry = HeldLeaseRegistry(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
+    registry = LeaseRegistry(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
     id_, sub = uuid4(), uuid4()
     old, new = (
         ClaimedDelivery(Lease(id_, "a", token), uuid4(), "x", sub, 0, 0, 5, None, is_suspect=False)

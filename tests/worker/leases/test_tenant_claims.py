@@ -24,7 +24,7 @@ from fencepost.store.sending.leases import (
     claim_due_deliveries,
     find_first_live_positions,
 )
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.shares import AdaptiveConcurrencyLimits
 from fencepost.worker.turns import FULL_TURN, SHORT_TURN
@@ -95,7 +95,7 @@ def test_claims_rotate_over_tenants_and_their_subscriptions(db, visits):
 def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
     for tenant in hanging:
         endpoints(db, tenant, 20, each=2)
-    in_flight = HeldLeaseRegistry(concurrency=30, share=32, backlog=100, clock=lambda: 0.0)
+    in_flight = LeaseRegistry(concurrency=30, share=32, backlog=100, clock=lambda: 0.0)
     while in_flight.register_claim_and_limit_hits(
         claim(db, in_flight.available_capacity(400)), until=1
     ):
@@ -109,7 +109,7 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
 
 def test_tenant_gets_short_turns_while_other_tenants_are_active(db):
     now = 0.0
-    in_flight = HeldLeaseRegistry(concurrency=1000, share=32, backlog=100, clock=lambda: now)
+    in_flight = LeaseRegistry(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
         (0, "acme", FULL_TURN),
         (1, "zeta", SHORT_TURN),
@@ -125,7 +125,7 @@ def test_tenant_gets_short_turns_while_other_tenants_are_active(db):
 @pytest.mark.parametrize(("each", "turn"), [(7, SHORT_TURN), (8, 400 // 20)])
 def test_busy_tenants_divide_the_slots_for_two_seconds(db, each, turn):
     now = 0.0
-    in_flight = HeldLeaseRegistry(concurrency=400, share=32, backlog=100, clock=lambda: now)
+    in_flight = LeaseRegistry(concurrency=400, share=32, backlog=100, clock=lambda: now)
     for number in range(20):
         endpoints(db, f"shop{number}", each=each)
     in_flight.register_claim(claim(db, FreeWorkerCapacity(slots=400, share=32)), until=9)
