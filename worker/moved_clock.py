@@ -1,12 +1,13 @@
 """Runs a worker whose clock ``fencepost bench --part outage`` moves.
 
 Each line of stdin says by how many seconds the clock is ahead. Every loop then gets a turn, and the
-answer is "resting", or "busy" if work is left after a second. The file is run by path, so that it
+answer is true, or false if work is left after a second. The file is run by path, so that it
 can start the worker of another release.
 """
 
 from __future__ import annotations
 
+import json
 import sys
 import threading
 import time
@@ -74,8 +75,7 @@ class _Worker(worker.Worker):
             _Worker.ahead = float(line)
             # The heartbeat goes first, since a worker without a recent one claims nothing.
             _take_turns([_wake_events["heartbeat"]], self)
-            sys.stdout.write("resting\n" if _take_turns(events, self) else "busy\n")
-            sys.stdout.flush()
+            print(json.dumps(_take_turns(events, self)), flush=True)  # noqa: T201
         stop.set()
 
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any, Final
 
 from psycopg import Connection, sql
@@ -19,7 +20,9 @@ from fencepost.bench.caller import ApiCaller
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
 from fencepost.bench.plan import (
     API_BENCHMARKS,
+    DEFAULT_EVENTS_PER_SECOND,
     HEALTHY_SUBSCRIPTION_PREFIX,
+    WARM_UP_FRACTION,
     BenchmarkName,
     BenchmarkPlan,
 )
@@ -34,8 +37,6 @@ from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
-_WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
-_DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
 def run_api_benchmarks(
@@ -75,7 +76,7 @@ class _ApiBenchmark:
     def warm_up_and_measure(self, part: BenchmarkName) -> PublishBenchmarkResults:
         """Warm up, measure, and check that the database has every event and outcome."""
         warm_up, _ = self._publish_and_await_workers(
-            part, self.plan.seconds * _WARM_UP_FRACTION, start=0
+            part, self.plan.seconds * WARM_UP_FRACTION, start=0
         )
         before = self._cpu_seconds_by_program()
         began = time.monotonic()
@@ -115,15 +116,13 @@ class _ApiBenchmark:
         if plan.has_tenant:
             path += "?tenant=bench"
         if part == "latency":
-            rate = plan.rate or _DEFAULT_EVENTS_PER_SECOND
+            rate = plan.rate or DEFAULT_EVENTS_PER_SECOND
             numbers = range(start, start + max(1, int(rate * seconds)))
             bodies = {number: plan.event_payload(number) for number in numbers}
             return len(bodies), self.caller.measure_webhook_latency(path, bodies, rate=rate)
         arrivals = WebhookCounter(self.to)
-        body = plan.event_payload(0)
-        count = self.caller.post_same_body_at_full_speed(
-            path, body, connections=plan.connections, seconds=seconds
-        )
+        calls = repeat(self.caller.build_request(path, plan.event_payload(0)))
+        count = self.caller.call_at_full_speed(calls, seconds, connections=plan.connections)
         if part == "http":
             self._wait_until(f"{count} webhooks", lambda: arrivals() >= count)
         else:

@@ -10,7 +10,6 @@ import selectors
 import socket
 import time
 from collections.abc import Callable, Iterator
-from itertools import repeat
 from typing import Final, cast
 
 from fencepost.bench.responder import build_response, split_http_messages
@@ -56,14 +55,6 @@ class ApiCaller:
         """Make one call and wait for its success."""
         self._send_request(self.build_request(path, body))
         self._poll_sockets_until(lambda: not self._busy_sockets)
-
-    def post_same_body_at_full_speed(
-        self, path: str, body: bytes, *, connections: int, seconds: float
-    ) -> int:
-        """Keep one call in flight per connection, and return the number of calls made."""
-        return self.call_at_full_speed(
-            repeat(self.build_request(path, body)), seconds, connections=connections
-        )
 
     def call_at_full_speed(
         self, calls: Iterator[bytes], seconds: float, *, connections: int

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, launched_worker
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    LaunchedWorker,
+    launched_worker,
+)
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
@@ -23,12 +26,9 @@ _WORKER_SETTINGS: Final = {
 class MovedClock:
     """Runs in real time while the worker is busy, and skips ahead while it rests."""
 
-    def __init__(
-        self, conn: Connection[Any], worker: subprocess.Popen[bytes], pool: RunningSubprocesses
-    ) -> None:
+    def __init__(self, conn: Connection[Any], worker: LaunchedWorker) -> None:
         self._conn = conn
         self._worker = worker
-        self._pool = pool
         self._ahead = 0
         self._is_resting = False
 
@@ -38,15 +38,10 @@ class MovedClock:
 
     def step(self, seconds: int) -> None:
         """Skip ahead unless the worker is still busy, and let it do what is due."""
-        assert self._worker.stdin  # noqa: S101 - stdin and stdout are pipes
-        assert self._worker.stdout  # noqa: S101
         if self._is_resting:
             self._ahead += seconds
             self._conn.execute(_SQL.move_clock, {"seconds": self._ahead})
-        with suppress(BrokenPipeError):
-            self._worker.stdin.write(b"%d\n" % self._ahead)
-        self._is_resting = self._worker.stdout.readline() == b"resting\n"
-        self._pool.raise_if_any_exited()
+        self._is_resting = self._worker.ask(self._ahead)
 
 
 @contextmanager
@@ -54,7 +49,7 @@ def worker_on_moved_clock(db: BenchmarkDatabase) -> Iterator[MovedClock]:
     """Replace the database's clock for good, and run a worker for the duration of the block."""
     with db.connect("owner") as conn:
         conn.execute(_SQL.install_movable_clock)
-        with launched_worker(db, "moved_clock.py", _WORKER_SETTINGS) as (worker, pool):
-            clock = MovedClock(conn, worker, pool)
+        with launched_worker(db, "moved_clock.py", _WORKER_SETTINGS) as worker:
+            clock = MovedClock(conn, worker)
             clock.step(0)
             yield clock

@@ -15,6 +15,7 @@ from typing import Any, Final
 from fencepost.bench import hosts
 from fencepost.bench.certificates import issue_certificate
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import ReceiverError, find_unused_port
 from fencepost.bench.responder import REALISTIC_RESPONSE_HEADERS
 from fencepost.local.processes import argv_exiting_with_parent
@@ -74,13 +75,16 @@ class CustomerServers:
 
 @contextmanager
 def running_customer_servers(
-    db: BenchmarkDatabase, name: str, traffic: TrafficProfile
+    db: BenchmarkDatabase,
+    plan: BenchmarkPlan,
+    name: str,
+    traffic: TrafficProfile = HTTPS_TRAFFIC_PROFILE,
 ) -> Iterator[CustomerServers]:
     """Start the hosts, and subscribe the tenants ``NAME-0``, ``NAME-1`` and so on."""
     if sys.platform != "linux":
         raise ReceiverError("this part needs Linux, which has a loopback address for every tenant")
     port = find_unused_port()
-    addresses = [str(_FIRST_RECEIVER_IP + n) for n in range(traffic.tenants)]
+    addresses = [str(_FIRST_RECEIVER_IP + n) for n in range(plan.tenants or traffic.tenants)]
     files: dict[str, str] = {}
     scheme = "http"
     if traffic.is_tls:

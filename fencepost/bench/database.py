@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import shutil
@@ -10,8 +11,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib.resources import files
 from pathlib import Path
@@ -229,10 +230,10 @@ class RunningSubprocesses:
             ),
         )
 
-    def raise_if_any_exited(self) -> None:
-        """Raise SubprocessFailedError if a process has exited."""
+    def raise_if_any_exited(self, *, unless_with: int | None = None) -> None:
+        """Raise SubprocessFailedError if a process has exited, unless with the given status."""
         for log, process in self._processes.items():
-            if (status := process.poll()) is not None:
+            if (status := process.poll()) is not None and status != unless_with:
                 raise SubprocessFailedError(
                     f"{log.stem} {describe_exit(status)}: {_read_log_tail(log)}"
                 )
@@ -281,11 +282,30 @@ def running_workers(
     return _running_fencepost_processes(db, commands, db.environ, count)
 
 
+@dataclass(frozen=True, slots=True)
+class LaunchedWorker:
+    """A worker that takes orders on stdin."""
+
+    process: subprocess.Popen[bytes]
+    pool: RunningSubprocesses
+
+    def ask(self, order: object) -> Any:  # noqa: ANN401
+        """Send an order as a line of JSON, and return the answer."""
+        assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
+        assert self.process.stdout  # noqa: S101
+        with suppress(BrokenPipeError):
+            self.process.stdin.write(json.dumps(order).encode() + b"\n")
+        if not (line := self.process.stdout.readline()):
+            self.process.wait()
+            self.pool.raise_if_any_exited()
+        return json.loads(line)
+
+
 @contextmanager
 def launched_worker(
     db: BenchmarkDatabase, launcher: str, settings: Mapping[str, str]
-) -> Iterator[tuple[subprocess.Popen[bytes], RunningSubprocesses]]:
-    """Run a worker through a launcher in ``worker/``, which takes orders on stdin."""
+) -> Iterator[LaunchedWorker]:
+    """Run a worker through a launcher in ``worker/``."""
     log = db.folder / "worker.log"
     with (
         log.open("ab") as out,
@@ -300,7 +320,7 @@ def launched_worker(
     ):
         pool = RunningSubprocesses({log: process})
         try:
-            yield process, pool
+            yield LaunchedWorker(process, pool)
         finally:
             pool.stop(db.settings.deadline_seconds)
 
@@ -326,23 +346,34 @@ def _fencepost_argv(python: str, *arguments: str) -> list[str]:
 def _running_fencepost_processes(
     db: BenchmarkDatabase, commands: Mapping[str, list[str]], environ: Mapping[str, str], count: int
 ) -> Iterator[RunningSubprocesses]:
-    by_log = {db.folder / f"{name}.log": argv for name, argv in commands.items()}
-    pool = RunningSubprocesses(
-        {log: _start_process(argv, environ, log) for log, argv in by_log.items()}
-    )
-    try:
+    timeout = db.settings.deadline_seconds + _EXTRA_STOP_TIMEOUT_SECONDS
+    with running_processes(commands, db.folder, environ, stop_timeout=timeout) as pool:
         with db.connect("owner") as conn:
             pool.wait_for_workers(conn, count)
         yield pool
+
+
+@contextmanager
+def running_processes(
+    commands: Mapping[str, Sequence[str]],
+    folder: Path,
+    environ: Mapping[str, str],
+    *,
+    stop_timeout: float = _EXTRA_STOP_TIMEOUT_SECONDS,
+) -> Iterator[RunningSubprocesses]:
+    """Run commands for the duration of the block, each with a log of its name in ``folder``."""
+    processes: dict[Path, subprocess.Popen[bytes]] = {}
+    pool = RunningSubprocesses(processes)
+    try:
+        for name, argv in commands.items():
+            log = folder / f"{name}.log"
+            with log.open("ab") as out:
+                processes[log] = subprocess.Popen(  # noqa: S603 - nginx or our own program
+                    argv_exiting_with_parent(argv), env=environ, stdout=out, stderr=out
+                )
+        yield pool
     finally:
-        pool.stop(db.settings.deadline_seconds + _EXTRA_STOP_TIMEOUT_SECONDS)
-
-
-def _start_process(
-    argv: list[str], environ: Mapping[str, str], log: Path
-) -> subprocess.Popen[bytes]:
-    with log.open("ab") as out:
-        return subprocess.Popen(argv_exiting_with_parent(argv), env=environ, stdout=out, stderr=out)  # noqa: S603 - our own program
+        pool.stop(stop_timeout)
 
 
 def _read_log_tail(log: Path) -> str:

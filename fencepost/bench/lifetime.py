@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final, LiteralString
 
@@ -19,15 +19,19 @@ from psycopg.errors import InsufficientPrivilege
 
 from fencepost.bench import stages
 from fencepost.bench.customers import (
-    HTTPS_TRAFFIC_PROFILE,
     CustomerServers,
     running_customer_servers,
 )
-from fencepost.bench.database import SubprocessFailedError, temporary_database
+from fencepost.bench.database import (
+    LaunchedWorker,
+    SubprocessFailedError,
+    launched_worker,
+    temporary_database,
+)
 from fencepost.bench.delay import delayed_url
 from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.results import LatencyPercentiles
-from fencepost.bench.stages import ByStage, MeteredWorker
+from fencepost.bench.stages import ByStage
 from fencepost.bench.transaction import (
     SimulatedAppProcess,
     commit_latency,
@@ -86,7 +90,6 @@ def lifetime_run(
     plan: BenchmarkPlan, payloads: Sequence[str], *, say: Callable[[str], None], python: str
 ) -> Iterator[LifetimeRun]:
     """Create a database, and start the customers' servers, the application and a worker."""
-    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with temporary_database(plan, say=say, python=python) as db, ExitStack() as stack:
         enter = stack.enter_context
         url = db.environ["FENCEPOST_DATABASE_URL"]
@@ -96,13 +99,16 @@ def lifetime_run(
         conn = enter(db.connect("owner"))
         vacuumer = enter(db.connect("owner"))
         vacuumer.execute("SET application_name = 'fencepost bench vacuum'")
-        servers = enter(running_customer_servers(db, "lifetime", traffic))
+        servers = enter(running_customer_servers(db, plan, "lifetime"))
         prepare_database(conn, plan, servers.tenants)
         conn.execute(_SQL.add_session_clock)
         conn.execute("RESET ROLE")  # only the login may read the statistics of its sessions
         app = enter(running_application(servers, plan, environ=db.environ, payloads=payloads))
         far_url = enter(delayed_url(url, plan.database_delay))
-        worker = enter(stages.running_metered_worker(servers.db, far_url))
+        worker = enter(
+            launched_worker(servers.db, "metered.py", {"FENCEPOST_DATABASE_URL": far_url})
+        )
+        worker.pool.wait_for_workers(vacuumer, 1)
         yield LifetimeRun(
             plan, servers, app, worker, conn, vacuumer, admin, read_database_time(conn)
         )
@@ -115,7 +121,7 @@ class LifetimeRun:
     plan: BenchmarkPlan
     to: CustomerServers
     app: SimulatedAppProcess
-    worker: MeteredWorker
+    worker: LaunchedWorker
     conn: Connection[Any]
     vacuumer: Connection[Any]
     admin: Connection[Any]
@@ -181,7 +187,7 @@ class LifetimeRun:
         pool.wait_until(
             "the outcomes", lambda: not fetch_value(self.conn, _SQL.has_unfinished_deliveries)
         )
-        self.worker.order("roll_up")
+        self.worker.ask({"do": "roll_up"})
         stats = self.to.read_webhook_stats(since=first)
         return events / (stats["last_at"] - began), commit_latency(stats, before_commit)
 
@@ -190,21 +196,21 @@ class LifetimeRun:
         border = read_database_time(self.conn)
         due_at = border + timedelta(days=self.to.db.settings.retention_days)
         self.conn.execute(_SQL.schedule_retention_pass, {"due_at": due_at, "since": self.began_at})
-        self.worker.order("expire", now=(due_at + behind).isoformat())
+        self.worker.ask({"do": "expire", "now": (due_at + behind).isoformat()})
         return border
 
     def await_expiry(self, border: datetime) -> float:
         """Wait for retention's pass, check that it left nothing, and return its seconds."""
         self.worker.pool.wait_until(
             "retention",
-            lambda: self.worker.order("read_pass_seconds") is not None,
+            lambda: self.worker.ask({"do": "read_pass_seconds"}) is not None,
             timeout=120 + self.plan.deliveries / 20,
         )
         if fetch_value(
             self.conn, _SQL.has_expired_events_or_trails, {"since": self.began_at, "until": border}
         ):
             raise SubprocessFailedError("retention left expired events or their trails")
-        return float(self.worker.order("read_pass_seconds"))
+        return float(self.worker.ask({"do": "read_pass_seconds"}))
 
     def _maintain(self, statement: LiteralString) -> None:
         run_on_tables(self.vacuumer, statement)

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import asdict
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.bench.database import BenchmarkDatabase
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_processes
 from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import RunningReceivers
-from fencepost.errors import FencepostError
-from fencepost.local.processes import argv_exiting_with_parent, argv_to_run_module
+from fencepost.local.processes import argv_to_run_module
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import fanout
@@ -66,7 +63,7 @@ def add_due_deliveries(
         while done < count:
             fanned_out = _fan_out_outbox_batch(conn)
             if not fanned_out:
-                producer.raise_if_failed()
+                producer.raise_if_any_exited(unless_with=0)
                 pause.wait(_OUTBOX_POLL_SECONDS)
             done += fanned_out
             show(done)
@@ -94,25 +91,6 @@ def _fan_out_outbox_batch(conn: Connection[Any]) -> int:
     return len(rows)
 
 
-class ProducerError(FencepostError):
-    """The producer process failed."""
-
-
-@dataclass(frozen=True, slots=True)
-class ProducerProcess:
-    """A producer process and its log."""
-
-    process: subprocess.Popen[bytes]
-    log: Path
-
-    def raise_if_failed(self) -> None:
-        """Raise ProducerError if the process has failed."""
-        if self.process.poll():
-            output = self.log.read_text(encoding="utf-8", errors="replace")
-            raise ProducerError(f"the producer failed: {output[-300:]}")
-
-
-@contextmanager
 def running_producer(
     db: BenchmarkDatabase,
     plan: BenchmarkPlan,
@@ -121,21 +99,10 @@ def running_producer(
     start: int,
     rate: float | None = None,
     batch: int = 100,
-) -> Iterator[ProducerProcess]:
+) -> AbstractContextManager[RunningSubprocesses]:
     """Run a producer process at ``rate`` events per second, or at full speed without one."""
-    arguments = {"plan": json.dumps(asdict(plan)), "count": count, "start": start, "batch": batch}
-    rate_argument = {} if rate is None else {"rate": rate}
-    options = [f"--{name}={value}" for name, value in (arguments | rate_argument).items()]
-    log = db.folder / "producer.log"
-    with log.open("ab") as out:
-        process = subprocess.Popen(  # noqa: S603 - our own program
-            argv_exiting_with_parent(argv_to_run_module("fencepost.bench.producer", *options)),
-            env=dict(db.environ),
-            stdout=out,
-            stderr=out,
-        )
-    try:
-        yield ProducerProcess(process, log)
-    finally:
-        process.terminate()
-        process.wait()
+    options = {"count": count, "start": start, "batch": batch, "rate": rate}
+    argv = argv_to_run_module(
+        "fencepost.bench.producer", json.dumps(asdict(plan)), json.dumps(options)
+    )
+    return running_processes({"producer": argv}, db.folder, db.environ)

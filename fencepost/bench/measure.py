@@ -6,8 +6,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from datetime import datetime
+from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import UUID
 
@@ -22,7 +21,7 @@ from fencepost.bench.database import (
     running_workers,
     temporary_database,
 )
-from fencepost.bench.load import ProducerProcess, running_producer
+from fencepost.bench.load import running_producer
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.plan import DEFAULT_BENCHMARKS, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter, running_receivers
@@ -38,6 +37,7 @@ from fencepost.bench.traffic import run_tenant_traffic_benchmarks
 from fencepost.bench.transaction import measure_transactional_publish
 from fencepost.errors import FencepostError
 from fencepost.store.history.verify import ProgressBarFactory, verify_database
+from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_named_statements as load_sql
 
 _SQL: Final = load_sql("bench.sql")
@@ -67,7 +67,7 @@ def _run_parts(
 ) -> BenchmarkResults:
     subscriptions = load.create_subscriptions(db, plan, receivers)
     with db.connect("owner") as conn:
-        server = _read_postgres_info(conn)
+        server = next(conn.cursor(row_factory=dict_row).execute(_SQL.read_postgres_info))
         server.pop("now")
         run = _BenchmarkRun(
             db,
@@ -81,7 +81,7 @@ def _run_parts(
         run.create_backlog()
         # ``verify_database`` checks only rows from this time on. That skips the backlog that
         # --sleeping creates, whose deliveries have no payloads.
-        began = run.read_database_clock()
+        began = read_database_time(conn)
         drained, published, steady, peak_rss_mb = run.run_default_benchmarks()
         one_endpoint = run.measure_one_endpoint_drain() if "one-endpoint" in plan.parts else None
         call_results = run_api_benchmarks(db, plan, receivers) | run_tenant_traffic_benchmarks(
@@ -134,6 +134,14 @@ class _BenchmarkRun:
     def _has_due_backlog(self) -> bool:
         return bool(self.plan.backlog) and not self.plan.is_sleeping
 
+    @property
+    def _healthy_ids(self) -> list[UUID]:
+        return [
+            id_
+            for name, id_ in self.subscriptions.items()
+            if name.startswith(HEALTHY_SUBSCRIPTION_PREFIX)
+        ]
+
     def create_backlog(self) -> None:
         """Create the backlog before any worker starts."""
         if self._deliveries_to_drain:
@@ -165,35 +173,24 @@ class _BenchmarkRun:
         drained = None
         published = None
         steady = None
-        since = self.read_database_clock()
+        since = read_database_time(self.conn)
         sampler = ResourceSampler(self.to, self.server)
         with running_workers(self.db, self.plan.workers) as pool:
-            sampler.pool = pool
-            waiter = DeliveryCompletionWaiter(
-                conn=self.conn,
-                pool=pool,
-                well=[
-                    id_
-                    for name, id_ in self.subscriptions.items()
-                    if name.startswith(HEALTHY_SUBSCRIPTION_PREFIX)
-                ],
-                is_endless=self._has_due_backlog,
-                watch=self.watch,
-            )
             if self._deliveries_to_drain:
-                series = waiter(
+                series = self._await_deliveries(
                     "Draining",
                     self.plan.count_healthy_deliveries(self._deliveries_to_drain),
+                    pool,
                     sampler,
                 )
                 drained = self._compute_drain_results(series, since)
             # Skip this if --backlog made due deliveries: new events would queue behind them.
             if "published" in self.plan.parts and not self._has_due_backlog:
-                published = self._measure_end_to_end_rate(waiter)
+                published = self._measure_end_to_end_rate(pool)
             if "steady" in self.plan.parts and not self._has_due_backlog:
                 drain_rate = drained.per_second if drained else None
                 best_rate = published or drain_rate or 0.0
-                steady = self._measure_steady_rate(waiter, self.plan.rate or best_rate / 2)
+                steady = self._measure_steady_rate(pool, self.plan.rate or best_rate / 2)
             return drained, published, steady, pool.largest_rss_mb(peak=True)
 
     def _compute_drain_results(
@@ -213,102 +210,56 @@ class _BenchmarkRun:
             },
         )
 
-    def _measure_end_to_end_rate(self, waiter: DeliveryCompletionWaiter) -> float | None:
-        since = self.read_database_clock()
+    def _measure_end_to_end_rate(self, pool: RunningSubprocesses) -> float | None:
+        since = read_database_time(self.conn)
         count = max(1, self.plan.deliveries // 2)
-        self._publish_and_await_deliveries("Publishing and delivering", count, None, waiter)
+        self._publish_and_await_deliveries("Publishing and delivering", count, None, pool)
         return results.end_to_end_events_per_second(self.conn, since)
 
-    def _measure_steady_rate(
-        self, waiter: DeliveryCompletionWaiter, rate: float
-    ) -> SteadyRateResults:
-        since = self.read_database_clock()
+    def _measure_steady_rate(self, pool: RunningSubprocesses, rate: float) -> SteadyRateResults:
+        since = read_database_time(self.conn)
         count = max(1, int(rate * self.plan.seconds))
-        self._publish_and_await_deliveries("Delivering at a steady rate", count, rate, waiter)
-        latencies = results.queue_and_ingest_latency(self.conn, since, waiter.well)
+        self._publish_and_await_deliveries("Delivering at a steady rate", count, rate, pool)
+        latencies = results.queue_and_ingest_latency(self.conn, since, self._healthy_ids)
         wait, ingest = latencies or (None, None)
         return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish_and_await_deliveries(
-        self, label: str, count: int, rate: float | None, waiter: DeliveryCompletionWaiter
+        self, label: str, count: int, rate: float | None, pool: RunningSubprocesses
     ) -> None:
         start = self._deliveries_to_drain
-        sampler = ResourceSampler(self.to, self.server, waiter.pool)
+        sampler = ResourceSampler(self.to, self.server, pool)
         with running_producer(self.db, self.plan, count, start=start, rate=rate) as producer:
-            waiter(label, self.plan.count_healthy_deliveries(count, start=start), sampler, producer)
+            self._await_deliveries(
+                label,
+                self.plan.count_healthy_deliveries(count, start=start),
+                pool,
+                sampler,
+                producer,
+            )
 
-    def read_database_clock(self) -> datetime:
-        """Return the database's time."""
-        moment: datetime = _read_postgres_info(self.conn)["now"]
-        return moment
-
-
-def _read_postgres_info(conn: Connection[Any]) -> dict[str, Any]:
-    with conn.cursor(row_factory=dict_row) as cur:
-        return cur.execute(_SQL.read_postgres_info).fetchone() or {}
-
-
-class DeliveriesStalledError(FencepostError):
-    """Deliveries remain, but no more requests are arriving."""
-
-
-@dataclass(slots=True)
-class ResourceSampler:
-    """Samples CPU time, memory and the webhook count during one part of the benchmark."""
-
-    to: RunningReceivers
-    server: int | None  # the postmaster's pid, if it is local
-    pool: RunningSubprocesses | None = None  # the worker processes, or None until they start
-    samples: list[ProgressAndCpuSample] = field(init=False, default_factory=list)
-    _arrivals: WebhookCounter = field(init=False)
-
-    def __post_init__(self) -> None:
-        self._arrivals = WebhookCounter(self.to)
-        self.take_sample()
-
-    def take_sample(self) -> ProgressAndCpuSample:
-        """Record and return a sample."""
-        cpu = {RECEIVER_CPU_SAMPLE_KEY: self.to.cpu_seconds()}
-        if self.server is not None:
-            cpu[POSTGRES_CPU_SAMPLE_KEY] = machine.cpu_seconds_with_children(self.server)
-        if machine.has_proc_filesystem():
-            cpu[WORKER_CPU_SAMPLE_KEY] = 0.0 if self.pool is None else self.pool.cpu_seconds()
-        memory = None if self.pool is None else self.pool.largest_rss_mb()
-        now = time.monotonic()
-        self.samples.append(
-            ProgressAndCpuSample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory)
-        )
-        return self.samples[-1]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeliveryCompletionWaiter:
-    """Waits for each part of a run to finish."""
-
-    conn: Connection[Any]
-    pool: RunningSubprocesses
-    well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
-    is_endless: bool  # --backlog outlasts the run, so do not wait for all deliveries to finish
-    watch: ProgressBarFactory
-
-    def __call__(
+    def _await_deliveries(
         self,
         label: str,
         expected: int,
+        pool: RunningSubprocesses,
         sampler: ResourceSampler,
-        producer: ProducerProcess | None = None,
+        producer: RunningSubprocesses | None = None,
     ) -> ProgressSampleSeries:
         """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
         ticker = threading.Event()
         last_progress = sampler.samples[0]
         with self.watch(label, expected) as show:
             while True:
-                self.pool.raise_if_any_exited()
+                pool.raise_if_any_exited()
                 if producer is not None:
-                    producer.raise_if_failed()
-                sample = sampler.take_sample()
+                    producer.raise_if_any_exited(unless_with=0)
+                sample = sampler.take_sample(pool)
                 show(min(sample.done, expected))
-                if sample.done >= expected and (self.is_endless or self._are_deliveries_finished()):
+                # A due --backlog outlasts the run, so its deliveries never all finish.
+                if sample.done >= expected and (
+                    self._has_due_backlog or self._are_deliveries_finished()
+                ):
                     return ProgressSampleSeries(sampler.samples, expected)
                 if sample.done > last_progress.done:
                     last_progress = sample
@@ -318,5 +269,36 @@ class DeliveryCompletionWaiter:
 
     def _are_deliveries_finished(self) -> bool:
         return self.conn.execute(
-            _SQL.count_unfinished_deliveries, {"ids": self.well}
+            _SQL.count_unfinished_deliveries, {"ids": self._healthy_ids}
         ).fetchone() == (0,)
+
+
+class DeliveriesStalledError(FencepostError):
+    """Deliveries remain, but no more requests are arriving."""
+
+
+class ResourceSampler:
+    """Samples CPU time, memory and the webhook count during one part of the benchmark."""
+
+    def __init__(
+        self, to: RunningReceivers, server: int | None, pool: RunningSubprocesses | None = None
+    ) -> None:
+        self.to = to
+        self.server = server  # the postmaster's pid, if it is local
+        self.samples: list[ProgressAndCpuSample] = []
+        self._arrivals = WebhookCounter(to)
+        self.take_sample(pool)
+
+    def take_sample(self, pool: RunningSubprocesses | None) -> ProgressAndCpuSample:
+        """Record and return a sample. ``pool`` has the workers, or is None until they start."""
+        cpu = {RECEIVER_CPU_SAMPLE_KEY: self.to.cpu_seconds()}
+        if self.server is not None:
+            cpu[POSTGRES_CPU_SAMPLE_KEY] = machine.cpu_seconds_with_children(self.server)
+        if machine.has_proc_filesystem():
+            cpu[WORKER_CPU_SAMPLE_KEY] = 0.0 if pool is None else pool.cpu_seconds()
+        memory = None if pool is None else pool.largest_rss_mb()
+        now = time.monotonic()
+        self.samples.append(
+            ProgressAndCpuSample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory)
+        )
+        return self.samples[-1]

@@ -20,7 +20,7 @@ from fencepost.bench.clock import MovedClock, worker_on_moved_clock
 from fencepost.bench.customers import subscribe_tenants
 from fencepost.bench.database import BenchmarkDatabase, running_workers, temporary_database
 from fencepost.bench.measure import DeliveriesStalledError
-from fencepost.bench.plan import BenchmarkPlan
+from fencepost.bench.plan import DEFAULT_EVENTS_PER_SECOND, BenchmarkPlan
 from fencepost.bench.receivers import RecordingReceiver, recording_receiver
 from fencepost.bench.results import LatencyPercentiles
 from fencepost.store.lists import fetch_value
@@ -57,7 +57,6 @@ _ONSET_SECONDS: Final = 180
 _ONSET_STEP_DIVISOR: Final = 30
 _DOWN_ENDPOINTS: Final = 5000
 _OUTAGE_WINDOWS: Final = 4
-_HEALTHY_EVENTS_PER_SECOND: Final = 100
 
 Figures = dict[str, float]
 
@@ -187,7 +186,7 @@ def _measure_crowd(db: BenchmarkDatabase, plan: BenchmarkPlan, *, hangs: bool = 
     """Time healthy tenants' events alone, and while many others are down. The clock is real."""
     healthy = [f"well-{n}" for n in range(plan.subscriptions)]
     failing = [f"down-{n}" for n in range(plan.tenants or _DOWN_ENDPOINTS)]
-    rate = plan.rate or _HEALTHY_EVENTS_PER_SECOND
+    rate = plan.rate or DEFAULT_EVENTS_PER_SECOND
     window = math.ceil(rate * plan.seconds)
     warm_up = math.ceil(window / 10)
     onset = warm_up + window

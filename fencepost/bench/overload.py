@@ -9,14 +9,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from psycopg import Connection
 from psycopg.rows import tuple_row
 
 from fencepost.bench.customers import (
-    HTTPS_TRAFFIC_PROFILE,
     CustomerServers,
     running_customer_servers,
 )
@@ -48,8 +47,7 @@ _BatchInsertSqlParams = Mapping[str, object]
 
 def measure_overload(db: BenchmarkDatabase, plan: BenchmarkPlan) -> OverloadResults:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
-    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
-    with running_customer_servers(db, "overload", traffic) as servers, db.connect("owner") as conn:
+    with running_customer_servers(db, plan, "overload") as servers, db.connect("owner") as conn:
         generator = _LoadGenerator(plan, servers, conn, Producer.of(db.settings))
         for first in range(0, plan.deliveries, _EVENTS_PER_BACKLOG_BATCH):
             generator.publish_sealed_events(

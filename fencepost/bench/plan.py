@@ -45,6 +45,8 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
 _LIFETIME_EVENTS: Final = 10_000
 _OUTAGE_EVENTS: Final = 20_000
 OUTAGE_SECONDS: Final = 60.0
+WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
+DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 HEALTHY_SUBSCRIPTION_PREFIX: Final = "well"
 FAILING_SUBSCRIPTION_NAME: Final = "failing"
@@ -89,14 +91,16 @@ class BenchmarkPlan:
     @property
     def subscription_names(self) -> list[str]:
         """The subscription names. Each subscribes to the event type ``bench.<name>``."""
-        troubled = [
+        healthy = [f"{HEALTHY_SUBSCRIPTION_PREFIX}_{n}" for n in range(self.subscriptions)]
+        return healthy + self.troubled_subscription_names
+
+    @property
+    def troubled_subscription_names(self) -> list[str]:
+        """The names of the failing and the hanging subscription, if they get any events."""
+        return [
             name
             for name in (FAILING_SUBSCRIPTION_NAME, HANGING_SUBSCRIPTION_NAME)
             if getattr(self, name)
-        ]
-        return [
-            *(f"{HEALTHY_SUBSCRIPTION_PREFIX}_{n}" for n in range(self.subscriptions)),
-            *troubled,
         ]
 
     def subscription_for_event(self, number: int) -> str:

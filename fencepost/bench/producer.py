@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
 import json
+import sys
 import threading
 import time
 from itertools import islice
@@ -37,37 +37,26 @@ def publish_in_batches(
             publish_event_batch(conn, chunk, producer=producer)
 
 
-def main() -> None:
-    """Parse the arguments and publish."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--plan", type=lambda text: BenchmarkPlan(**json.loads(text)), required=True
-    )
-    parser.add_argument("--count", type=int, required=True)
-    parser.add_argument("--start", type=int, required=True)
-    parser.add_argument("--batch", type=int, required=True)
-    parser.add_argument("--rate", type=float)
-    args = parser.parse_args()
+def main(plan: BenchmarkPlan, *, count: int, start: int, batch: int, rate: float | None) -> None:
+    """Publish ``count`` events, numbered from ``start``."""
     settings = Settings.load()
     if settings.database_url is None:
         raise SystemExit("a producer needs FENCEPOST_DATABASE_URL")
     with connect(settings.database_url, role="producer", schema=settings.schema) as conn:
-
-        def publish_events(count: int, start: int) -> None:
-            publish_in_batches(conn, settings, args.plan, count, start=start, batch=args.batch)
-
-        if args.rate is None:
-            publish_events(args.count, args.start)
+        if rate is None:
+            publish_in_batches(conn, settings, plan, count, start=start, batch=batch)
             return
         began = time.monotonic()
         done = 0
         pause = threading.Event()
-        while done < args.count:
-            due_count = min(args.count, int((time.monotonic() - began) * args.rate) + 1)
-            publish_events(due_count - done, args.start + done)
+        while done < count:
+            due_count = min(count, int((time.monotonic() - began) * rate) + 1)
+            publish_in_batches(
+                conn, settings, plan, due_count - done, start=start + done, batch=batch
+            )
             done = due_count
             pause.wait(_PACING_SLEEP_SECONDS)
 
 
 if __name__ == "__main__":
-    main()
+    main(BenchmarkPlan(**json.loads(sys.argv[1])), **json.loads(sys.argv[2]))

@@ -14,16 +14,16 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, cast
 
 from fencepost.bench import machine, responder
-from fencepost.bench.plan import FAILING_SUBSCRIPTION_NAME, HANGING_SUBSCRIPTION_NAME, BenchmarkPlan
+from fencepost.bench.database import running_processes
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.errors import FencepostError
-from fencepost.local.processes import argv_exiting_with_parent
 
 _START_AND_IO_TIMEOUT_SECONDS: Final = 10.0
 _MAX_RATE_TEST_CONNECTION_COUNT: Final = 64
@@ -59,18 +59,13 @@ class RunningReceivers:
 
     kind: str
     port: int
-    hanging_port: int
     alone_per_second: float  # requests per second that the 2xx receiver takes without Fencepost
-    failing_port: int
+    troubled_ports: Mapping[str, int]  # by the name of their subscription
     pid: int
 
     def endpoint_url(self, name: str) -> str:
         """Return a subscription's endpoint."""
-        port = {
-            HANGING_SUBSCRIPTION_NAME: self.hanging_port,
-            FAILING_SUBSCRIPTION_NAME: self.failing_port,
-        }.get(name, self.port)
-        return f"http://127.0.0.1:{port}/webhooks"
+        return f"http://127.0.0.1:{self.troubled_ports.get(name, self.port)}/webhooks"
 
     def cpu_seconds(self) -> float:
         """Return the healthy receiver's CPU time so far."""
@@ -106,29 +101,24 @@ class WebhookCounter:
 def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[RunningReceivers]:
     """Run the receivers for the duration of the block, with their files in ``folder``."""
     port = find_unused_port()
-    hanging_port = find_unused_port()
-    failing_port = find_unused_port()
+    troubled = {name: find_unused_port() for name in plan.troubled_subscription_names}
+    commands = {name: _responder_argv(each, f"--{name}") for name, each in troubled.items()}
     nginx = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
-    with ExitStack() as stack:
-        if nginx is None:
-            kind = "fencepost"
-            argv = _responder_argv(port, "--body", str(plan.response))
-        else:
-            kind = _nginx_version(nginx)
-            argv = [nginx, "-p", str(folder), "-c", _write_nginx_config(plan, folder, port)]
-        pid = stack.enter_context(_running_receiver_process(argv, folder / "receiver.log", port))
-        if plan.hanging:
-            argv = _responder_argv(hanging_port, "--hang")
-            stack.enter_context(
-                _running_receiver_process(argv, folder / "hanging.log", hanging_port)
-            )
-        if plan.failing:
-            argv = _responder_argv(failing_port, "--fail")
-            stack.enter_context(
-                _running_receiver_process(argv, folder / "failing.log", failing_port)
-            )
+    if nginx is None:
+        kind = "fencepost"
+        argv = _responder_argv(port, "--body", str(plan.response))
+    else:
+        kind = _nginx_version(nginx)
+        argv = [nginx, "-p", str(folder), "-c", _write_nginx_config(plan, folder, port)]
+    with running_processes({"receiver": argv, **commands}, folder, os.environ) as pool:
+        ports = [port, *troubled.values()]
+        pool.wait_until(
+            "the receivers to start",
+            lambda: all(map(is_listening, ports)),
+            timeout=_START_AND_IO_TIMEOUT_SECONDS,
+        )
         max_rate = measure_max_request_rate(port, payload=plan.payload)
-        yield RunningReceivers(kind, port, hanging_port, max_rate, failing_port, pid)
+        yield RunningReceivers(kind, port, max_rate, troubled, pool.pids["receiver"])
 
 
 @dataclass(slots=True)
@@ -212,28 +202,6 @@ def _write_nginx_config(plan: BenchmarkPlan, folder: Path, port: int) -> str:
     text = _NGINX_CONFIG.format(folder=folder, port=port, headers=headers, answer=return_directive)
     path.write_text(text, encoding="utf-8")
     return str(path)
-
-
-@contextmanager
-def _running_receiver_process(argv: list[str], log: Path, port: int) -> Iterator[int]:
-    with log.open("ab") as out:
-        process = subprocess.Popen(argv_exiting_with_parent(argv), stdout=out, stderr=out)  # noqa: S603 - nginx or our responder
-    try:
-        _wait_until_listening(process, log, port)
-        yield process.pid
-    finally:
-        process.terminate()
-        process.wait()
-
-
-def _wait_until_listening(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
-    until = time.monotonic() + _START_AND_IO_TIMEOUT_SECONDS
-    tick = threading.Event()
-    while not is_listening(port):
-        if process.poll() is not None or time.monotonic() > until:
-            output = " ".join(log.read_text(encoding="utf-8", errors="replace").split())
-            raise ReceiverError(f"the receiver did not start: {output[-300:]}")
-        tick.wait(0.02)
 
 
 def is_listening(port: int) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.bench import sources
-from fencepost.bench.customers import HTTPS_TRAFFIC_PROFILE, running_customer_servers
+from fencepost.bench.customers import running_customer_servers
 from fencepost.bench.database import BenchmarkDatabase, preallocate_wal, running_workers
 from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.plan import BenchmarkPlan
@@ -43,10 +43,9 @@ def run_relay_benchmark(
     db: BenchmarkDatabase, plan: BenchmarkPlan
 ) -> tuple[dict[str, PublishBenchmarkResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
-    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with (
         _running_source_database(db) as (url, source),
-        running_customer_servers(db, "relay", traffic) as servers,
+        running_customer_servers(db, plan, "relay") as servers,
         db.connect("owner") as conn,
     ):
         db.run_fencepost_cli("source", "add", "bench", url)
@@ -56,14 +55,7 @@ def run_relay_benchmark(
                 run = TransactionalPublishBenchmark(
                     replace(plan, aged=0), app, servers, programs, conn, source
                 )
-                call_results = {
-                    f"relay-{way}-latency": run.measure_at_fixed_rate(way)
-                    for way in _SOURCE_PUBLISH_METHODS
-                }
-                call_results |= {
-                    f"relay-{way}": run.measure_at_full_speed(way)
-                    for way in _SOURCE_PUBLISH_METHODS
-                }
+                call_results = run.measure("relay", _SOURCE_PUBLISH_METHODS)
                 wal_kb = _measure_wal_per_event(run)
                 after_silence_ms = _max_latency_after_idle_ms(run)
                 idle = _idle_relay_writes_and_sessions(source)

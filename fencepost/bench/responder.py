@@ -104,17 +104,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--body", type=int, default=0, help="bytes of each answer")
-    parser.add_argument("--hang", action="store_true", help="never answer")
-    parser.add_argument("--fail", action="store_true", help="answer 503")
+    parser.add_argument("--hanging", action="store_true", help="never answer")
+    parser.add_argument("--failing", action="store_true", help="answer 503")
     args = parser.parse_args()
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     status: bytes | None = _SUCCESS_RESPONSE_HEAD
     if args.body:
         status = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % args.body
-    if args.fail:
+    if args.failing:
         status = FAILURE_RESPONSE_HEAD
-    if args.hang:
+    if args.hanging:
         status = None
     asyncio.run(serve(args.port, status, b"x" * args.body))
 

@@ -17,7 +17,7 @@ from fencepost.bench.plan import BenchmarkPlan
 from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import build_timeline
 from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
-from fencepost.store.lists import read_database_time
+from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
@@ -322,16 +322,12 @@ class LatencyPercentiles:
 
 def drain_deliveries_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return deliveries per second between 10% and 90% done, or None if there were too few."""
-    return _first_value_or_none(
-        conn.execute(_SQL.drain_deliveries_per_second, {"since": since}).fetchone()
-    )
+    return fetch_value(conn, _SQL.drain_deliveries_per_second, {"since": since})
 
 
 def end_to_end_events_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return events per second from the first publish to the last outcome."""
-    return _first_value_or_none(
-        conn.execute(_SQL.end_to_end_events_per_second, {"since": since}).fetchone()
-    )
+    return fetch_value(conn, _SQL.end_to_end_events_per_second, {"since": since})
 
 
 def queue_and_ingest_latency(
@@ -348,7 +344,3 @@ def queue_and_ingest_latency(
         for kind in ("wait", "ingest")
     )
     return wait, ingest
-
-
-def _first_value_or_none(row: Sequence[Any] | None) -> float | None:
-    return None if row is None else row[0]

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Mapping
 from typing import Any, Final
 
 from psycopg import Connection
 
 from fencepost.bench import machine
-from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, launched_worker
+from fencepost.bench.database import (
+    LaunchedWorker,
+)
 from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
@@ -49,28 +47,9 @@ _STAGE_BY_TABLE: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class MeteredWorker:
-    """The running process of ``worker/metered.py``."""
-
-    process: subprocess.Popen[bytes]
-    pool: RunningSubprocesses
-
-    def order(self, do: str, **details: str) -> Any:  # noqa: ANN401
-        """Send a command to the worker, and return its answer."""
-        assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
-        assert self.process.stdout  # noqa: S101
-        with suppress(BrokenPipeError):
-            self.process.stdin.write(json.dumps({"do": do, **details}).encode() + b"\n")
-        if not (line := self.process.stdout.readline()):
-            self.process.wait()
-            self.pool.raise_if_any_exited()
-        return json.loads(line)
-
-
-def read_counters(conn: Connection[Any], worker: MeteredWorker) -> dict[str, ByStage]:
+def read_counters(conn: Connection[Any], worker: LaunchedWorker) -> dict[str, ByStage]:
     """Return the milliseconds of CPU and the kilobytes of WAL that each stage has used so far."""
-    threads = worker.order("read_cpu")
+    threads = worker.ask({"do": "read_cpu"})
     sessions = conn.execute(_SQL.list_sessions).fetchall()
     worker_ms = _by_stage(
         [(name, 1000 * seconds) for name, seconds in threads.items()], 1000 * sum(threads.values())
@@ -109,12 +88,3 @@ def _by_stage(amounts: list[tuple[str, float]], total: float) -> ByStage:
                 sums[stage] += amount
                 break
     return sums | {"other": total - sum(sums.values()), "total": total}
-
-
-@contextmanager
-def running_metered_worker(db: BenchmarkDatabase, url: str) -> Iterator[MeteredWorker]:
-    """Run a worker that reaches the database by ``url``."""
-    with launched_worker(db, "metered.py", {"FENCEPOST_DATABASE_URL": url}) as (process, pool):
-        with db.connect("owner") as conn:
-            pool.wait_for_workers(conn, 1)
-        yield MeteredWorker(process, pool)

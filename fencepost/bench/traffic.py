@@ -24,11 +24,14 @@ from fencepost.bench.customers import (
 )
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
 from fencepost.bench.payloads import numbered_payload
-from fencepost.bench.plan import TENANT_TRAFFIC_BENCHMARKS, BenchmarkName, BenchmarkPlan
+from fencepost.bench.plan import (
+    TENANT_TRAFFIC_BENCHMARKS,
+    WARM_UP_FRACTION,
+    BenchmarkName,
+    BenchmarkPlan,
+)
 from fencepost.bench.receivers import find_unused_port, is_listening
 from fencepost.bench.results import LatencyPercentiles, PublishBenchmarkResults
-
-_WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 
 TRAFFIC_PROFILE_BY_BENCHMARK: Final[Mapping[BenchmarkName, TrafficProfile]] = {
     "https": HTTPS_TRAFFIC_PROFILE,
@@ -61,15 +64,13 @@ def run_tenant_traffic_benchmarks(
 def _run_one_traffic_benchmark(
     db: BenchmarkDatabase, plan: BenchmarkPlan, part: BenchmarkName
 ) -> PublishBenchmarkResults:
-    default_profile = TRAFFIC_PROFILE_BY_BENCHMARK[part]
-    rate = default_profile.rate
-    if rate and plan.rate:
-        rate = plan.rate
-    traffic = replace(default_profile, tenants=plan.tenants or default_profile.tenants, rate=rate)
+    traffic = TRAFFIC_PROFILE_BY_BENCHMARK[part]
+    if traffic.rate and plan.rate:
+        traffic = replace(traffic, rate=plan.rate)
     port = find_unused_port()
     token = db.run_fencepost_cli("token", "create", part, "--role", "admin")
     with (
-        running_customer_servers(db, part, traffic) as servers,
+        running_customer_servers(db, plan, part, traffic) as servers,
         running_workers_and_api(servers.db, plan.workers, port) as programs,
         closing(ApiCaller(port, token)) as caller,
     ):
@@ -95,7 +96,7 @@ class _TenantTrafficBenchmark:
         receiver = {"receiver": self.to.process.pid}
         with self.db.connect("owner") as conn:
             warm_up = self._publish_and_await_webhooks(
-                calls, self.plan.seconds * _WARM_UP_FRACTION, done=0
+                calls, self.plan.seconds * WARM_UP_FRACTION, done=0
             )
             start = self.to.read_webhook_stats()
             began = time.monotonic()
@@ -121,7 +122,7 @@ class _TenantTrafficBenchmark:
 
     def _generate_api_requests(self) -> Iterator[bytes]:
         """Yield the same calls in every run, each stamped with the time it is generated."""
-        tenants = range(self.traffic.tenants)
+        tenants = range(len(self.to.tenants))
         rng = random.Random(0)  # noqa: S311
         shares = (1 / (n + 1) if self.traffic.is_zipf else 1 for n in tenants)
         weights = list(accumulate(shares))

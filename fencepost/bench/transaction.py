@@ -12,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from statistics import median
 from typing import Any, Final, Literal, LiteralString
@@ -22,7 +22,6 @@ from psycopg import Connection, sql
 from fencepost.bench import application, machine
 from fencepost.bench.api import cpu_seconds_by_program
 from fencepost.bench.customers import (
-    HTTPS_TRAFFIC_PROFILE,
     CustomerServers,
     running_customer_servers,
 )
@@ -33,7 +32,7 @@ from fencepost.bench.database import (
     running_workers,
 )
 from fencepost.bench.payloads import generate_payloads
-from fencepost.bench.plan import BenchmarkPlan
+from fencepost.bench.plan import DEFAULT_EVENTS_PER_SECOND, WARM_UP_FRACTION, BenchmarkPlan
 from fencepost.bench.results import (
     LatencyPercentiles,
     PublishBenchmarkResults,
@@ -45,8 +44,6 @@ from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
-_WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
-_DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 _DATABASE_CLIENT_COUNT: Final = 16
 ENVELOPE_BYTES: Final = 50  # room for the number and time that the application adds to a payload
 _MEASUREMENT_ROUNDS: Final = 5
@@ -69,9 +66,8 @@ def measure_transactional_publish(
 
     No worker may be running.
     """
-    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with (
-        running_customer_servers(db, "transaction", traffic) as servers,
+        running_customer_servers(db, plan, "transaction") as servers,
         connect_without_role(db.admin_url) as admin,
         db.connect("owner") as conn,
     ):
@@ -79,13 +75,7 @@ def measure_transactional_publish(
         with running_application(servers, plan, environ=servers.db.environ) as app:
             with running_workers(servers.db, plan.workers) as programs:
                 run = TransactionalPublishBenchmark(plan, app, servers, programs, conn, admin)
-                call_results = {
-                    f"transaction-{way}-latency": run.measure_at_fixed_rate(way)
-                    for way in _PUBLISH_METHODS
-                }
-                call_results |= {
-                    f"transaction-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
-                }
+                call_results = run.measure("transaction", _PUBLISH_METHODS)
             conn.execute(_SQL.clear_worker_asleep_flag)
             return call_results, measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
 
@@ -221,23 +211,23 @@ class TransactionalPublishBenchmark:
 
     @property
     def target_events_per_second(self) -> float:
-        """The events per second that ``measure_at_fixed_rate`` publishes."""
-        return self.plan.rate or _DEFAULT_EVENTS_PER_SECOND
+        """The fixed rate, whose events come at random moments."""
+        return self.plan.rate or DEFAULT_EVENTS_PER_SECOND
 
-    def measure_at_fixed_rate(self, way: PublishMethod) -> PublishBenchmarkResults:
-        """Measure at the fixed rate, with events at random moments."""
-        return self._measure_publish_method(way, self.target_events_per_second)
-
-    def measure_at_full_speed(self, way: PublishMethod) -> PublishBenchmarkResults:
-        """Measure with all connections at full speed."""
-        return self._measure_publish_method(way, None)
+    def measure(
+        self, part: str, ways: Sequence[PublishMethod]
+    ) -> dict[str, PublishBenchmarkResults]:
+        """Measure each method at the fixed rate, and then each at full speed."""
+        rate = self.target_events_per_second
+        paced = {f"{part}-{way}-latency": self._measure_publish_method(way, rate) for way in ways}
+        return paced | {f"{part}-{way}": self._measure_publish_method(way, None) for way in ways}
 
     def _measure_publish_method(
         self, way: PublishMethod, rate: float | None
     ) -> PublishBenchmarkResults:
         if self.plan.aged:
             self.admin.execute("CHECKPOINT")
-        self.publish_and_await_webhooks(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
+        self.publish_and_await_webhooks(way, self.plan.seconds * WARM_UP_FRACTION, rate)
         self._wait_until_delivered()
         first = self.app.next_number
         start = self.to.read_webhook_stats()

@@ -6,6 +6,7 @@ import socket
 import threading
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import repeat
 
 import pytest
 from compare import cells
@@ -56,7 +57,9 @@ def test_paced_calls_do_not_wait_for_earlier_ones():
 )
 def test_a_failed_call_ends_the_run(response, says):
     with calling(lambda _: response) as caller, pytest.raises(ApiCallError, match=says):
-        caller.post_same_body_at_full_speed("events/a", b"{}", connections=1, seconds=0.01)
+        caller.call_at_full_speed(
+            repeat(caller.build_request("events/a", b"{}")), 0.01, connections=1
+        )
 
 
 def test_an_incomplete_message_stays_in_the_buffer():
