@@ -72,7 +72,7 @@ class IdleDetector:
         """Wrap a step so that it runs only every ``seconds`` while the worker is quiet.
 
         Calls are skipped only after the step has run once in this quiet period and returned a
-        pause, which shows that it has no work left. None is skipped while the step ``is_busy``.
+        pause, which shows that it has no work left. A step that ``is_busy`` always runs.
         """
         last_idle_run_at = -math.inf
         pause = 0.0
