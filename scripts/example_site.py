@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Final
 from unittest.mock import patch
@@ -168,8 +169,12 @@ class ExampleSite:
         _run_until_idle(
             incidents,
             upkeep.StatisticsRollupStep(self._db, keep=keep),
-            health.UpdateAlertsStep(
-                self._db, producer=self._producer, keep=keep, incidents=incidents
+            partial(
+                health.update_alerts,
+                self._db,
+                producer=self._producer,
+                keep=keep,
+                incidents=incidents,
             ),
         )
 

@@ -25,7 +25,7 @@ from fencepost.store.health import accounts, alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import backfills, discards
 from fencepost.store.sending.settlements import record_lease_outcomes
-from fencepost.worker.health import SendNoticesStep, SettleIncidentsStep
+from fencepost.worker.health import SettleIncidentsStep, send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.prepare import filtered_out_settlement
 from fencepost.worker.worker import Worker
@@ -133,7 +133,7 @@ def new_mail(api, records, db_url, keyring):
 
     def queue():
         with closing(ReconnectingDbConnection(db_url, name="test")) as link:
-            SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
+            send_notices(link, Producer(keyring), incidents=tracker(link), operators=())
         rows = records.conn.execute("DELETE FROM webhook_mail RETURNING items")
         return [f"{item['title']}. {item['text']}" for (items,) in rows for item in items]
 

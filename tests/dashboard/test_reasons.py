@@ -8,6 +8,7 @@ import re
 import time
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -34,8 +35,8 @@ from fencepost.store.sending.deferrals import defer_held
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
-from fencepost.worker.health import UpdateAlertsStep
-from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.health import update_alerts
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.settle import OutcomeWriter
 from fencepost.worker.throughput import RequestRateTracker
@@ -263,15 +264,19 @@ def watch(app, records, db_url, environ, keyring):
             WAITS[code](records, subs[code])
     failing = {code: sub for code, sub in subs.items() if code not in WAITS}
     clock = iter(range(0, 10**6, 100)).__next__
-    in_flight = HeldLeaseRegistry(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
+    in_flight = LeaseRegistry(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
     with closing(ReconnectingDbConnection(db_url, name="test reasons")) as link:
         settle = OutcomeWriter(
             link, worker_id=WORKER, in_flight=in_flight,
             throughput=RequestRateTracker(time.monotonic),
             on_taken=int, on_settled=int, clock=clock,
         )  # fmt: skip
-        evaluate = UpdateAlertsStep(
-            link, producer=Producer(keyring), keep=timedelta(days=1), incidents=tracker(link)
+        evaluate = partial(
+            update_alerts,
+            link,
+            producer=Producer(keyring),
+            keep=timedelta(days=1),
+            incidents=tracker(link),
         )
         for minute in range(60, 73):
             stop_time(records.conn, start + minute * MINUTE)

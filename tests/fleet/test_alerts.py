@@ -18,7 +18,7 @@ from fencepost.store.health import alerts
 from fencepost.store.health import notices as notice_store
 from fencepost.store.sending.holds import save_hold
 from fencepost.subscriptions.states import ChangeCause
-from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
+from fencepost.worker.health import send_notices, update_alerts
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import WORKER
 from support.factories import make_subscription
@@ -36,14 +36,14 @@ def look(keyring):
         node.rows("UPDATE webhook_alerts SET seen_at = since")
         node.rows("UPDATE webhook_alerts_evaluated SET at = NULL")
         with closing(ReconnectingDbConnection(node.url, name="test")) as db:
-            UpdateAlertsStep(
+            update_alerts(
                 db,
                 producer=Producer(keyring),
                 keep=timedelta(1),
                 url=node.url,
                 incidents=tracker(db),
-            )()
-            SendNoticesStep(db, Producer(keyring), incidents=tracker(db))()
+            )
+            send_notices(db, Producer(keyring), incidents=tracker(db))
         for id_, type_, sealed in node.rows(
             "SELECT e.id, e.event_type, p.sealed FROM webhook_events e"
             " JOIN webhook_payloads p ON p.event_id = e.id WHERE e.tenant IS NULL"

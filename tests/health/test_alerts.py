@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from itertools import cycle
 from typing import Any
 from uuid import UUID
@@ -24,7 +25,8 @@ from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
-from fencepost.worker.health import UpdateAlertsStep
+from fencepost.worker.health import update_alerts
+from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
@@ -44,7 +46,8 @@ class Watch:
         self.conn = conn
         self.seconds = 0.0
         self.link = ReconnectingDbConnection(url, name="test alerts")
-        self.step = UpdateAlertsStep(
+        self.step = partial(
+            update_alerts,
             self.link,
             producer=Producer(keyring),
             keep=timedelta(days=30),
@@ -365,8 +368,12 @@ def test_concurrent_workers_publish_each_alert_once(
 ) -> None:
     links = [ReconnectingDbConnection(db_url, name="another") for _ in range(4)]
     steps = [
-        UpdateAlertsStep(
-            link, producer=Producer(keyring), keep=timedelta(1), incidents=tracker(link)
+        partial(
+            update_alerts,
+            link,
+            producer=Producer(keyring),
+            keep=timedelta(1),
+            incidents=tracker(link),
         )
         for link in links
     ]
@@ -374,7 +381,7 @@ def test_concurrent_workers_publish_each_alert_once(
         pause(watch.conn, make_subscription(watch.conn, name=f"s{n}"))
     with ThreadPoolExecutor(len(steps)) as pool:
         pauses = list(pool.map(lambda step: step(), steps))
-    assert pauses == [alerts.EVALUATION_INTERVAL.total_seconds()] * 4
+    assert pauses == [USUAL_PAUSE] * 4
     assert len(watch.told()) == 5
     for link in links:
         link.close()

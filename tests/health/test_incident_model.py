@@ -10,6 +10,7 @@ import os
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
+from functools import partial
 from itertools import pairwise, takewhile
 from random import Random
 from unittest.mock import patch
@@ -33,7 +34,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription, resu
 from fencepost.store.health import accounts, incidents, notices, tracking
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.worker.health import SendNoticesStep, TrackIncidentsStep
+from fencepost.worker.health import TrackIncidentsStep, send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import stop_time
 
@@ -78,7 +79,7 @@ class World:
                 closing(ReconnectingDbConnection(db_url, name=f"test {name}"))
             )
             tracker = TrackIncidentsStep(link, worker_id=name)
-            teller = SendNoticesStep(link, Producer(keyring), incidents=tracker, operators=())
+            teller = partial(send_notices, link, Producer(keyring), incidents=tracker, operators=())
             self.workers.append((tracker, teller))
 
     def wait(self, seconds):

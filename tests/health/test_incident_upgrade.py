@@ -14,7 +14,7 @@ from fencepost.producer import Producer
 from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
-from fencepost.worker.health import SendNoticesStep
+from fencepost.worker.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time, subscribe
 from support.programs import Program, migrate_as, of_release
@@ -104,7 +104,7 @@ def test_failures_under_0_4_0_become_incidents_without_repeated_notices(
         with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
             for seconds in (0, 700, 1400):
                 pass_time(db, seconds)
-                SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+                send_notices(link, Producer(keyring), incidents=tracker(link))
         found = incidents.list_incidents(db, IncidentFilter(), limit=10).rows
         stages = {each.subscription_id: each.stage for each in found}
         assert stages == {early: "told", late: "told", paused: "paused"}
@@ -138,7 +138,7 @@ def test_stop_by_a_410_under_0_5_0_is_kept_and_notified_once(
         with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
             for seconds in (0, 700, 1400):
                 pass_time(db, seconds)
-                SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+                send_notices(link, Producer(keyring), incidents=tracker(link))
         found = incidents.list_incidents(db, IncidentFilter(), limit=10).rows
         ends = {each.subscription_id: (each.stage, each.ended_by) for each in found}
         assert ends == {off: ("paused", "off"), paused: ("paused", None)}
@@ -177,7 +177,7 @@ def test_notice_sent_by_0_4_0_for_a_0_5_0_incident_is_not_repeated(
     migrate(empty_db_url)
     pass_time(old_db, 700)
     with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
-        SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+        send_notices(link, Producer(keyring), incidents=tracker(link))
     assert told(old_db, keyring) == []
 
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from email import message_from_bytes, policy
 from email.message import EmailMessage
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -35,7 +36,7 @@ from fencepost.store.health import alerts, mail
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.text import check_email_address
 from fencepost.worker import smtp
-from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
+from fencepost.worker.health import send_notices, update_alerts
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.mail import SendMailStep
 from fencepost.worker.worker import Worker
@@ -142,7 +143,7 @@ def at(db, db_url, keyring, configured, inbox):
         def run(seconds, **more):
             pass_time(db, seconds)
             known, send = len(inbox.messages), SendMailStep(link, configured(**more))
-            SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
+            send_notices(link, Producer(keyring), incidents=tracker(link), operators=())
             while send() == 0:
                 pass
             # A subject that was folded before its first word is parsed with a leading space.
@@ -399,7 +400,8 @@ def test_operator_alerts_are_batched_and_link_to_the_incident(db, db_url, keyrin
     emails = {"alert_emails": "oncall@shop.test"}
     subjects = []
     with closing(ReconnectingDbConnection(db_url, name="test alerts")) as link:
-        step = UpdateAlertsStep(
+        step = partial(
+            update_alerts,
             link,
             producer=Producer(keyring),
             keep=timedelta(1),

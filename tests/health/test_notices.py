@@ -15,7 +15,7 @@ from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import fanout
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.subscriptions.states import ChangeCause
-from fencepost.worker.health import SendNoticesStep
+from fencepost.worker.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
@@ -87,7 +87,7 @@ def test_concurrent_workers_send_one_notice_only_to_the_affected_tenant(db, sub,
 
     def step(_):
         with closing(ReconnectingDbConnection(db_url, name="test notices")) as link:
-            SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+            send_notices(link, Producer(keyring), incidents=tracker(link))
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(step, range(4)))

@@ -13,7 +13,7 @@ from fencepost.client import Fencepost
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import DeleteExpiredRecordsStep
+from fencepost.worker.upkeep import delete_expired_records
 from support.dashboard import Api
 from support.receiver import Answer, Receiver, in_turn
 
@@ -155,7 +155,7 @@ def test_saved_responses_are_encrypted_and_expire(api, owner, database):
     owner.execute("UPDATE webhook_answers SET created_at = created_at - interval '24 hours'")
     assert send(api, key, status=201).json["id"] != first["id"]
     with closing(ReconnectingDbConnection(database, schema="public", name="upkeep")) as db:
-        DeleteExpiredRecordsStep(db, keep=timedelta(days=30))()
+        delete_expired_records(db, keep=timedelta(days=30))
     assert count(owner, "answers") == 1
 
 

@@ -17,7 +17,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription, rota
 from fencepost.store.health import account_summaries, mail
 from fencepost.store.history import events
 from fencepost.store.schema import head_revision
-from fencepost.worker.health import SendNoticesStep
+from fencepost.worker.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, matches, portal_client
@@ -144,7 +144,7 @@ def test_timeline_shows_edits_notices_and_mail(
     incident = make_failing(records, sub)
     pass_time(db, 700)
     with closing(ReconnectingDbConnection(db_url, name="test")) as link:
-        SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
+        send_notices(link, Producer(keyring), incidents=tracker(link), operators=())
     db.execute("UPDATE webhook_mail SET attempts = 1, last_error = 'hidden-relay said no'")
     with db.transaction():
         pause_subscription(db, sub, actor="user hidden-dana", reason="hidden-reason")
@@ -183,7 +183,7 @@ def test_only_admins_see_an_alerts_mail_recipients(app, as_role, records, incide
 
 def test_incident_page_says_when_the_tenant_was_not_notified(viewer, incident, db_url, keyring):
     with closing(ReconnectingDbConnection(db_url, name="test")) as link:
-        SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+        send_notices(link, Producer(keyring), incidents=tracker(link))
     assert "Nobody at acme was told" in viewer.get(f"/incidents/{incident}").text
 
 
