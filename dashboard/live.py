@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -25,6 +26,7 @@ from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
 from fencepost.dashboard.db.pools import DatabaseOutageError, FleetConnectionPools
 from fencepost.errors import FencepostError
 from fencepost.store.access.logins import filter_valid_token_hashes
+from fencepost.store.deadlines import run_in_thread
 from fencepost.store.each_node import merge_node_mappings
 from fencepost.store.fleet import Node
 from fencepost.store.history import changes
@@ -329,17 +331,9 @@ class _NodeChangePoller:
         """Start a poll, unless the previous poll's result has not been collected yet."""
         if self._poll is not None:
             return None
-        poll: Future[PollResult] = Future()
-        self._poll = poll
-
-        def run() -> None:
-            try:
-                poll.set_result(self._poller.poll_changes(query))
-            except Exception as error:  # noqa: BLE001 - handled when the result is collected
-                poll.set_exception(error)
-
-        threading.Thread(target=run, name=f"live {self._node.name}", daemon=True).start()
-        return poll
+        poll = partial(self._poller.poll_changes, query)
+        self._poll = run_in_thread(poll, name=f"live {self._node.name}")
+        return self._poll
 
     def pop_finished_poll_result(self) -> PollResult | None:
         """Return the started poll's result, or None if it is still running or has failed."""

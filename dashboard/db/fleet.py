@@ -9,10 +9,10 @@ single database, the code just runs there.
 from __future__ import annotations
 
 import contextvars
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final, TypeVar, cast
 from uuid import UUID
 
@@ -41,6 +41,7 @@ from fencepost.dashboard.db.pools import (
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError, SchemaError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
+from fencepost.store.deadlines import run_in_thread
 from fencepost.store.fleet import Node, edits
 from fencepost.subscriptions.conventions import InstallationConventions
 
@@ -235,19 +236,12 @@ def refuse_if_actor_access_stale(id_: UUID, tenant: str | None) -> None:
 
 
 def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
-    future: Future[T] = Future()
+    def run() -> T:
+        with _using_other_node(node):
+            return work()
 
-    def run() -> None:
-        try:
-            with _using_other_node(node):
-                result = work()
-        except BaseException as error:  # noqa: BLE001 - the request's thread re-raises it
-            future.set_exception(error)
-        else:
-            future.set_result(result)
-
-    threading.Thread(target=contextvars.copy_context().run, args=(run,), daemon=True).start()
-    return future
+    # The copied context has the request, and so its binding to a tenant.
+    return run_in_thread(partial(contextvars.copy_context().run, run))
 
 
 @contextmanager

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -27,6 +25,7 @@ from sqlalchemy.util.queue import Empty
 
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.connections import translate_database_errors
+from fencepost.store.deadlines import abort_connection, deadline
 from fencepost.store.fleet import Fleet, Node, read_fleet
 
 log = logging.getLogger(__name__)
@@ -191,19 +190,15 @@ class NodeConnectionPool:
         conn = None
         while not self._is_closed:
             self._wake.clear()
-            timer = threading.Timer(HEALTH_CHECK_TIMEOUT_SECONDS, self._shut_down_sockets)
-            timer.daemon = True
-            timer.start()
             try:
-                conn = conn or self._open_verified_connection()
-                self._check_health(conn)
+                with deadline(HEALTH_CHECK_TIMEOUT_SECONDS, self._abort_connections):
+                    conn = conn or self._open_verified_connection()
+                    self._check_health(conn)
             except Exception as error:  # noqa: BLE001  # the health check thread must survive
                 self.mark_unreachable(error)
                 if conn:
                     conn.close()
                 conn = None
-            finally:
-                timer.cancel()
             self._wake.wait(_HEALTH_CHECK_INTERVAL_SECONDS)
         if conn is not None:
             conn.close()
@@ -221,13 +216,12 @@ class NodeConnectionPool:
             self.is_away = False
             log.info("node.back node=%s", self.node.name)
 
-    def _shut_down_sockets(self) -> None:
+    def _abort_connections(self) -> None:
         self.mark_unreachable(f"no answer in {HEALTH_CHECK_TIMEOUT_SECONDS:g} s")
         with self._lock:
             conns = list(self._conns)
         for conn in conns:
-            with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(conn.fileno())) as s:
-                s.shutdown(socket.SHUT_RDWR)
+            abort_connection(conn)
 
 
 class FleetConnectionPools:

@@ -42,7 +42,8 @@ from fencepost.store.connections import (
     translate_database_errors,
 )
 from fencepost.store.fleet import Fleet, Node, edits, read_fleet, tenant_home_and_former_nodes
-from fencepost.store.fleet.nodes import NodeConnections, open_node_connections
+from fencepost.store.fleet.asking import connect_to_nodes
+from fencepost.store.fleet.nodes import NodeConnections
 
 ResultT = TypeVar("ResultT")
 
@@ -54,7 +55,7 @@ class DeliberateRollbackError(Exception):
 class Session(CommandContext):
     """A command's database connections: the configured database, and other nodes on demand.
 
-    All connections are in autocommit mode, use ``role``, and have no statement timeout.
+    All connections are in autocommit mode, and use ``role``.
     """
 
     def __init__(self, conn: Connection[Any], settings: Settings, role: DatabaseRole) -> None:
@@ -240,17 +241,15 @@ class Session(CommandContext):
             return open_cli_connection(settings_for_node(self._settings, node), self.role)
 
         tried = self._conns_by_node.keys() | self._errors_by_node
-        untried_nodes = tuple(node for node in nodes if not node.is_here and node.name not in tried)
-        if untried_nodes:
-            opening = open_node_connections(
-                Fleet(untried_nodes),
-                self._local_conn,
-                open_node_connection,
-                is_producer=self.role == "producer",
-            )
-            connections = self._exit_stack.enter_context(opening)
-            self._conns_by_node |= connections.conns
-            self._errors_by_node |= connections.away
+        conns, away = connect_to_nodes(
+            [node for node in nodes if not node.is_here and node.name not in tried],
+            self._local_conn,
+            open_node_connection,
+            self._exit_stack,
+            is_producer=self.role == "producer",
+        )
+        self._conns_by_node |= conns
+        self._errors_by_node |= away
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,16 +27,12 @@ from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import (
-    REPLICATION_TIMEOUT_SECONDS,
     Fleet,
     Node,
     edits,
-    write_replication_mark,
 )
 from fencepost.store.history.audit import read_replay_rate_limit_wait, write_audit_entry
 from fencepost.subscriptions.states import ChangeCause
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -320,21 +315,7 @@ class OperationContext(ABC):
 
         The result covers the edits of the objects in ``subjects``, or all edits if that is empty.
         """
-        fleet = self.fleet
-        other_node_names = [node.name for node in fleet.nodes[1:]]
-        if not other_node_names:
-            return edits.EditPropagationResult()
-        lend = self.make_node_connector()
-        try:
-            with lend(fleet.owner) as owner:
-                mark = write_replication_mark(owner) or 0
-                owner.commit()
-        except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
-            log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
-            return edits.EditPropagationResult(other_node_names, other_node_names)
-        return edits.replicate_or_embargo(
-            fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_TIMEOUT_SECONDS
-        )
+        return edits.replicate_or_embargo(self.fleet, self.make_node_connector(), subjects)
 
 
 def is_configuration_change(action: str) -> bool:

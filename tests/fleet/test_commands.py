@@ -5,7 +5,6 @@ from uuid import uuid4
 import pytest
 
 from fencepost import __version__, operations
-from fencepost.operations import context
 from support.commands import WORKER, Commands
 from support.waiting import LIMIT
 
@@ -43,9 +42,9 @@ def test_edit_waits_for_replication_or_names_the_lagging_nodes(fleet, on, monkey
 
     with fleet.b.records.conn.transaction(), monkeypatch.context() as patch:
         fleet.b.rows("LOCK webhook_subscriptions IN SHARE MODE")
-        patch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0.05)
+        patch.setattr("fencepost.store.fleet.edits.REPLICATION_TIMEOUT_SECONDS", 0.05)
         assert "Node b does not have this change yet" in add("late")
-    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", LIMIT)
+    monkeypatch.setattr("fencepost.store.fleet.edits.REPLICATION_TIMEOUT_SECONDS", LIMIT)
     assert "Node b" not in add("shop")
     assert fleet.b.value("SELECT count(*) FROM webhook_subscriptions") == 2
 

@@ -18,7 +18,6 @@ import pytest
 from fencepost.cli.root import cli
 from fencepost.dashboard import auth
 from fencepost.dashboard.access.action_names import audit_action_name
-from fencepost.operations import context
 from fencepost.operations.context import is_configuration_change
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store.access import accounts
@@ -298,7 +297,7 @@ def sent(receiver):
 def test_events_published_after_an_edit_obey_it_on_a_lagging_node(
     trouble, shared, new_app, environ, settings, endpoint_keyring, monkeypatch
 ):
-    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.store.fleet.edits.REPLICATION_TIMEOUT_SECONDS", 0)
     shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
     interfaces = Interfaces(new_app(shared.a), shared.a, environ)
     ways = list(ways_to_edit(interfaces.app))

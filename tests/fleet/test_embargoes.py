@@ -7,7 +7,6 @@ import psycopg
 import pytest
 import requests
 
-from fencepost.operations import context
 from fencepost.producer import Producer
 from fencepost.publish import publish_internal_events
 from fencepost.shapes import NOT_IN_FORCE
@@ -36,7 +35,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture
 def api(shared, new_app, monkeypatch):
-    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.store.fleet.edits.REPLICATION_TIMEOUT_SECONDS", 0)
     yield Api(new_app(shared.a).test_client(), {"admin": shared.a.records.token("admin")})
     shared.a.rows("UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL")
     shared.b.rows("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")

@@ -1,13 +1,12 @@
 """Health reports deliveries that wait for an edit to reach their node."""
 
-from fencepost.operations import context
 from fencepost.operations.checks.sending import check_delivery_health
 from fencepost.operations.checks.workers import check_workers_and_queue
 from support.dashboard import Api
 
 
 def test_health_reports_node_behind_while_an_edit_is_not_replicated(fleet, new_app, monkeypatch):
-    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.store.fleet.edits.REPLICATION_TIMEOUT_SECONDS", 0)
     client = new_app(fleet.a).test_client()
     fleet.tenant("acme", "b")
     tokens = {

@@ -5,7 +5,6 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
-from fencepost.operations import context
 from fencepost.store.configuration import tenants
 from support.commands import Commands
 from support.waiting import eventually
@@ -45,7 +44,7 @@ def test_earlier_removal_does_not_erase_a_recreated_tenants_moved_events(shared,
 def test_removals_replicated_together_erase_only_earlier_events(
     shared, tenant, environ, monkeypatch
 ):
-    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.store.fleet.edits.REPLICATION_TIMEOUT_SECONDS", 0)
     run, b = Commands(environ, shared.a.url).run, shared.b
     shared.tenant(tenant, "b")
     run("tenant", "remove", tenant, "--yes")

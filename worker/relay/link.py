@@ -1,23 +1,19 @@
-"""Database connections that another thread can shut down.
-
-A statement timeout is enforced by the server, so it cannot end the wait for a frozen server.
-"""
+"""A relay's connections to its source and to other nodes, which a watchdog can abort."""
 
 from __future__ import annotations
 
 import math
-import os
-import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
 
 from fencepost.errors import FencepostError
+from fencepost.store.deadlines import abort_connection, run_in_thread
 from fencepost.store.fleet import Node
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT
@@ -37,8 +33,6 @@ class AbortableConnection:
         self.was_cut = False
         self.used_at = -math.inf  # when the last work on it began
         self._clock = clock
-        self._socket = socket.socket(fileno=os.dup(conn.fileno()))
-        self._lock = threading.Lock()
         self._deadline: float | None = None
 
     @contextmanager
@@ -59,15 +53,12 @@ class AbortableConnection:
 
     def abort(self) -> None:
         """Shut down the socket, so that a call that is waiting for the server fails."""
-        with self._lock, suppress(OSError):
-            self.was_cut = True
-            self._socket.shutdown(socket.SHUT_RDWR)
+        self.was_cut = True
+        abort_connection(self.conn)
 
     def close(self) -> None:
         """Close the connection."""
         self.conn.close()
-        with self._lock:
-            self._socket.close()
 
 
 class NodePool:
@@ -140,23 +131,16 @@ class NodeLink:
                 self.borrowed = None
                 self.pool.put_back(link)
 
-    def probe(self) -> Future[str | None]:
-        """Connect in the background. The result is why that failed, or None."""
-        future: Future[str | None] = Future()
-
-        def connect() -> None:
-            problem = None
-            try:
-                with self.use_with_deadline(_PROBE_TIMEOUT_SECONDS) as conn:
-                    conn.execute("SELECT")
-            except psycopg.Error as error:
-                problem = first_line_of_error(error)
-            except Exception as error:  # noqa: BLE001 - the future must always complete
-                problem = type(error).__name__
-            future.set_result(problem)
-
-        threading.Thread(target=connect, name="relay to a node", daemon=True).start()
-        return future
+    def probe(self) -> str | None:
+        """Connect, and return why that failed, or None."""
+        try:
+            with self.use_with_deadline(_PROBE_TIMEOUT_SECONDS) as conn:
+                conn.execute("SELECT")
+        except psycopg.Error as error:
+            return first_line_of_error(error)
+        except Exception as error:  # noqa: BLE001 - one node must not stop the relay
+            return type(error).__name__
+        return None
 
     def close(self) -> None:
         """Leave the pool, and end a probe that waits for an answer."""
@@ -241,4 +225,4 @@ class NodeConnections:
         )
         self._links[node.name] = link
         if node.name in self.away or not pool.is_working:
-            self._probes[node.name] = link.probe()
+            self._probes[node.name] = run_in_thread(link.probe, name="relay to a node")

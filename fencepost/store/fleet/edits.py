@@ -11,9 +11,8 @@ Workers repeat step 3 for their own node, which covers the edits that nobody wai
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
@@ -21,7 +20,15 @@ from typing import Any, Final, TypeAlias
 
 from psycopg import Connection
 
-from fencepost.store.fleet import Fleet, Node, read_replication_mark, wait_for_replication
+from fencepost.store.fleet import (
+    REPLICATION_TIMEOUT_SECONDS,
+    Fleet,
+    Node,
+    read_replication_mark,
+    wait_for_replication,
+    write_replication_mark,
+)
+from fencepost.store.fleet.asking import ask_each_node, node_deadline
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
 
@@ -81,30 +88,45 @@ def list_ids_edited_in_transaction(conn: Connection[Any]) -> list[str]:
 
 
 def replicate_or_embargo(
-    fleet: Fleet, connect: NodeConnector, *, mark: int, subjects: Sequence[str], seconds: float
+    fleet: Fleet, borrow: NodeConnector, subjects: Sequence[str]
 ) -> EditPropagationResult:
-    """Make nodes that lack an edit embargo its work, and wait ``seconds`` for replication.
+    """Make nodes that lack a committed edit embargo its work, and wait briefly for replication.
 
     The result covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
     Never raises.
     """
+
+    @contextmanager
+    def connect(node: Node) -> Iterator[Connection[Any]]:
+        with borrow(node) as conn, node_deadline(conn, plus=REPLICATION_TIMEOUT_SECONDS):
+            yield conn
+
     other_nodes = fleet.nodes[1:]
-    send_edits = partial(
-        _tell_node_of_missing_edits, connect, fleet.owner, mark=mark, seconds=seconds
+    if not other_nodes:
+        return EditPropagationResult()
+    try:
+        with connect(fleet.owner) as owner:
+            mark = write_replication_mark(owner) or 0
+            owner.commit()
+    except Exception as error:  # noqa: BLE001 - the edit is committed, so it must not fail now
+        log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
+        names = [node.name for node in other_nodes]
+        return EditPropagationResult(names, names)
+    tell = partial(
+        _tell_node_of_missing_edits,
+        connect,
+        fleet.owner,
+        mark=mark,
+        seconds=REPLICATION_TIMEOUT_SECONDS,
     )
-    with ThreadPoolExecutor(max(1, len(other_nodes))) as pool:
-        lags = {
-            node: lag
-            for node, lag in zip(other_nodes, pool.map(send_edits, other_nodes), strict=True)
-            if lag
-        }
-    behind = [node.name for node in lags]
+    answers, _ = ask_each_node(other_nodes, tell)
+    lags = {name: lag for name, lag in answers.items() if lag}
     not_in_force = [
-        node.name
-        for node in lags
-        if _has_unenforced_edits(connect, fleet.owner, node, lags[node], subjects)
+        name
+        for name, lag in lags.items()
+        if _has_unenforced_edits(connect, fleet.owner, name, lag, subjects)
     ]
-    return EditPropagationResult(behind, not_in_force)
+    return EditPropagationResult(list(lags), not_in_force)
 
 
 def _tell_node_of_missing_edits(
@@ -138,9 +160,9 @@ def _is_durably_replicated(conn: Connection[Any], mark: int, seconds: float) -> 
 
 
 def _has_unenforced_edits(
-    connect: NodeConnector, owner: Node, node: Node, lag: _LaggingNodeState, subjects: Sequence[str]
+    connect: NodeConnector, owner: Node, node: str, lag: _LaggingNodeState, subjects: Sequence[str]
 ) -> bool:
-    params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node.name}
+    params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node}
     try:
         with connect(owner) as conn:
             return any(

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, Literal, cast
@@ -15,9 +14,10 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
-from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError
+from fencepost.errors import DatabaseUnavailableError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
-from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_replication
+from fencepost.store.fleet import Fleet, Node, wait_for_replication
+from fencepost.store.fleet.asking import connect_to_nodes, node_deadline
 from fencepost.store.fleet.membership import (
     EDIT_TRACKED_TABLES,
     REPLICATED_TABLES,
@@ -208,12 +208,10 @@ class NodeConnections:
         statuses = {}
         slots = {}
         for name, conn in self.conns.items():
-            try:
+            with suppress(psycopg.OperationalError), node_deadline(conn):
                 statuses[name] = read_status(conn)
                 if name == self.fleet.owner.name:
                     slots = read_replication_slots(conn, self.fleet)
-            except psycopg.OperationalError:
-                continue
         return [
             NodeHealth(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet
         ]
@@ -221,13 +219,11 @@ class NodeConnections:
     def wait_for_replication(self, mark: int, *, seconds: float) -> list[str]:
         """Wait for every node to receive a replication mark. Return the nodes that did not."""
         deadline = time.monotonic() + seconds
-        behind = set(self.away)
+        behind = {*self.away, *self.conns}
         for name, conn in self.conns.items():
-            try:
-                if not wait_for_replication(conn, mark, seconds=deadline - time.monotonic()):
-                    behind.add(name)
-            except psycopg.OperationalError:
-                behind.add(name)
+            with suppress(psycopg.OperationalError), node_deadline(conn, plus=seconds):
+                if wait_for_replication(conn, mark, seconds=deadline - time.monotonic()):
+                    behind.remove(name)
         return sorted(behind)
 
     def require_all_reachable(self, why: str) -> None:
@@ -239,38 +235,8 @@ class NodeConnections:
 
 @contextmanager
 def open_node_connections(
-    fleet: Fleet,
-    here: Connection[Any],
-    connect: Callable[[Node], Connection[Any]],
-    *,
-    is_producer: bool = False,
+    fleet: Fleet, here: Connection[Any], connect: Callable[[Node], Connection[Any]]
 ) -> Iterator[NodeConnections]:
-    """Connect to the other nodes, all at the same time, and close those connections afterwards.
-
-    Each database is checked to be the expected node, unless ``is_producer``: the producer role may
-    not read the list of nodes.
-    """
-    conns = {}
-    away = {}
+    """Connect to the other nodes, all at the same time, and close those connections afterwards."""
     with ExitStack() as stack:
-
-        def connect_and_verify(node: Node) -> Connection[Any]:
-            if node.is_here:
-                return here
-            conn = connect(node)
-            stack.callback(conn.close)
-            if is_producer:
-                return conn
-            node_fleet = read_fleet(conn)
-            if not node_fleet or node_fleet.connected_node.id != node.id:
-                raise ConflictError(f"the database at {node.address} is not this node")
-            return conn
-
-        with ThreadPoolExecutor() as pool:
-            futures = {node.name: pool.submit(connect_and_verify, node) for node in fleet}
-        for name, future in futures.items():
-            try:
-                conns[name] = future.result()
-            except (FencepostError, psycopg.Error) as error:
-                away[name] = " ".join(str(error).split())
-        yield NodeConnections(fleet, conns, away)
+        yield NodeConnections(fleet, *connect_to_nodes(fleet, here, connect, stack))
