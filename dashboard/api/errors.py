@@ -31,6 +31,7 @@ from fencepost.dashboard.runtime import request_id
 from fencepost.errors import NodeUnreachableError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
 from fencepost.ndjson import InvalidLineError, LineTooLongError, TooManyLinesError
+from fencepost.operations.fleet.publishing import TenantMovingError
 
 _log = logging.getLogger("fencepost.api")
 
@@ -156,7 +157,7 @@ _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (errors.IdempotencyConflictError, 409, "idempotency_key_reused"),
     (errors.ConflictError, 409, "conflict"),
     (StatementTimeoutError, 503, "too_slow"),
-    (ops.publishing.TenantMovingError, 503, "tenant_moving"),
+    (TenantMovingError, 503, "tenant_moving"),
     (errors.SchemaError, 503, "schema_unknown"),
     (errors.DatabaseUnavailableError, 503, "database_unavailable"),
     (errors.KeyUnavailableError, 503, "key_unavailable"),
@@ -170,7 +171,7 @@ def problem_from_error(error: Exception) -> Problem:
         return error.problem
     if isinstance(error, HTTPException):
         return _problem_from_http_error(error)
-    if isinstance(error, ops.batches.RefusedLineError | ops.batches.PartlyPublishedError):
+    if isinstance(error, ops.publishing.RefusedLineError | ops.publishing.PartlyPublishedError):
         return _problem_from_batch_error(error)
     if isinstance(error, InvalidLineError) and not error.parses:
         return Problem(400, "invalid_json", str(error), line=error.line)
@@ -180,9 +181,9 @@ def problem_from_error(error: Exception) -> Problem:
 
 
 def _problem_from_batch_error(
-    error: ops.batches.RefusedLineError | ops.batches.PartlyPublishedError,
+    error: ops.publishing.RefusedLineError | ops.publishing.PartlyPublishedError,
 ) -> Problem:
-    if isinstance(error, ops.batches.RefusedLineError):
+    if isinstance(error, ops.publishing.RefusedLineError):
         problem = problem_from_error(error.error)
         return replace(
             problem, detail=error.message_with_line_number(problem.detail), line=error.line

@@ -8,6 +8,7 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from flask import g, request
+from psycopg import Connection
 from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
@@ -30,8 +31,7 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import current_request_connection, request_transaction
+from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.event_list import read_event_filter
 from fencepost.dashboard.ui.names import parse_event_and_switch_node, parse_path_id
@@ -139,7 +139,7 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
     content_type = correct_curl_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *envelope)
     trace = traces.from_headers(request.headers.get)
-    published = ops.batches.publish_event(ctx, event, trace)
+    published = ops.publishing.publish_event(ctx, event, trace)
     return _published_event_json(published), 202
 
 
@@ -175,7 +175,7 @@ def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
     trace = traces.from_headers(request.headers.get)
-    published = ops.batches.publish_batch(ctx, entries, envelope, trace)
+    published = ops.publishing.publish_batch(ctx, entries, envelope, trace)
     return {"events": [_published_event_json(each) for each in published]}, 202
 
 
@@ -249,12 +249,12 @@ def refuse_delivery_loop() -> None:
     if delivery_id is None:
         return
 
-    def node_has_delivery() -> bool:
+    def has_delivery(conn: Connection[Any]) -> bool:
         with suppress(NotFoundError):
-            return bool(deliveries.get_delivery(current_request_connection(), delivery_id))
+            return bool(deliveries.get_delivery(conn, delivery_id))
         return False
 
-    if not any(fleet.run_on_each_node(node_has_delivery)):
+    if not any(ctx.run_on_each_node(has_delivery)):
         return  # another installation sent this webhook, so publishing it is not a loop
     message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

@@ -20,9 +20,7 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import request_transaction
-from fencepost.dashboard.db.pools import current_fleet, current_node
 from fencepost.dashboard.runtime import public_base_url
 from fencepost.deliveries.pagination import Page
 from fencepost.models import Tenant
@@ -49,12 +47,10 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
             page = tenants.list_tenants(
                 conn, limit=window.limit, after=window.after, before=window.before
             )
-    if not own_tenant:
-        nodes = current_fleet()
-        if nodes and current_node() != nodes.owner:
-            # Mark the list as incomplete: a tenant that has events but no row in webhook_tenants is
-            # listed only by the owner node.
-            fleet.record_omitted_nodes(nodes.owner)
+    if not own_tenant and ctx.fleet and ctx.current_node != ctx.fleet.owner:
+        # Mark the list as incomplete: a tenant that has events but no row in webhook_tenants is
+        # listed only by the owner node.
+        ctx.unreachable_node_names.add(ctx.fleet.owner.name)
     healths = ops.health.read_tenant_health(ctx, page.rows)
     return paginated_response(
         page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants"

@@ -73,10 +73,10 @@ def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None)
     if not among:
         return [work()]
     results = _run_on_reachable_nodes(work, among)
-    absent = [node for node in among if node not in results]
-    record_omitted_nodes(*absent)
+    absent = [node.name for node in among if node not in results]
+    mutable_omitted_node_names().update(absent)
     if not results:
-        raise node_unreachable_error(*(node.name for node in absent))
+        raise node_unreachable_error(*absent)
     return [results[node] for node in among if node in results]
 
 
@@ -164,11 +164,6 @@ def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
 def mutable_omitted_node_names() -> set[str]:
     """Return the mutable set of names of the nodes whose data is missing from the response."""
     return cast("set[str]", request.environ.setdefault(_OMITTED_NODES_ENVIRON_KEY, set()))
-
-
-def record_omitted_nodes(*absent: Node) -> None:
-    """Record that these nodes' data is missing from the response."""
-    mutable_omitted_node_names().update(node.name for node in absent)
 
 
 def sorted_omitted_node_names() -> list[str]:

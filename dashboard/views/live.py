@@ -15,7 +15,7 @@ from uuid import UUID
 from flask import Blueprint, Response, current_app, g, request
 
 from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_hash
-from fencepost.dashboard.db import fleet
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Delivery, Replay, db
 from fencepost.dashboard.live import SseSubscriber, StreamHub
 from fencepost.dashboard.runtime import process_services
@@ -78,7 +78,7 @@ def _may_see_topic(topic: str) -> bool:
     kind, _, id_ = topic.partition(":")
     model = Delivery if kind == "delivery" else Replay
     return not id_ or any(
-        fleet.run_on_each_node(lambda: db.session.get(model, UUID(id_)) is not None)
+        ctx.run_on_each_node(lambda _: db.session.get(model, UUID(id_)) is not None)
     )
 
 

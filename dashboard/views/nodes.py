@@ -7,7 +7,6 @@ from typing import Any
 
 from flask import Blueprint, Response, request
 
-from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -18,6 +17,7 @@ from fencepost.dashboard.ui.htmx import (
     render_block_or_304,
     render_page_or_fragment,
 )
+from fencepost.operations.fleet.nodes import ADVICE_BY_PROBLEM, read_health_of_nodes
 from fencepost.store.fleet.moves import list_unfinished_moves
 
 blueprint = Blueprint("nodes", __name__)
@@ -54,10 +54,10 @@ def unreachable_banner() -> Response:
 
 
 def _read_nodes_page_context() -> Mapping[str, Any]:
-    rows = ops.nodes.read_health_of_nodes(ctx)
+    rows = read_health_of_nodes(ctx)
     has_owner = rows and current_node() == rows[0].node
     return {
         "rows": rows,
-        "advice": ops.nodes.ADVICE_BY_PROBLEM,
+        "advice": ADVICE_BY_PROBLEM,
         "moves": list_unfinished_moves(current_request_connection()) if has_owner else (),
     }

@@ -11,8 +11,6 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
@@ -49,14 +47,14 @@ def index() -> BaseResponse:
     keyring = process_services().keyring
     is_bound = bool(g.actor.tenant)
     results = merge_search_results(
-        fleet.run_on_each_node(
-            lambda: search_exact_then_substring(
-                current_request_connection(), text, keyring=keyring, is_bound=is_bound, start=start
+        ctx.run_on_each_node(
+            lambda conn: search_exact_then_substring(
+                conn, text, keyring=keyring, is_bound=is_bound, start=start
             )
         )
     )
     hits = results.hits
-    may_be_on_away_node = fleet.sorted_omitted_node_names() and not any(
+    may_be_on_away_node = ctx.unreachable_node_names and not any(
         hit.id in text for hit in results.exact
     )
     is_partial = start or results.next_event or results.has_more_names or may_be_on_away_node

@@ -16,8 +16,6 @@ from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions, picker
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
@@ -53,6 +51,7 @@ from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
 from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Delivery, Subscription
+from fencepost.operations.fleet.tenants import find_unreachable_tenants
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import (
     has_valid_old_secrets,
@@ -226,9 +225,8 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "whole_url": whole_url,
         "url_warnings": url_warnings(whole_url),
         "paused_by": _find_pausing_actor(health) if subscription.state == "paused" else None,
-        "knows_pauser": not current_fleet()
-        or current_fleet().owner.name not in fleet.sorted_omitted_node_names(),
-        "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
+        "knows_pauser": not ctx.fleet or ctx.fleet.owner.name not in ctx.unreachable_node_names,
+        "away": find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,
         "failure": read_last_subscription_failure(id_),
@@ -318,7 +316,7 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
     if waiting is None:
         return None
     node = ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))
-    with fleet.using_node(node):
+    with ctx.using_node(node):
         details = read_detailed_delivery(ctx.conn, waiting.id, limit=2)
     for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))

@@ -19,7 +19,6 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import process_services, public_base_url
@@ -106,7 +105,7 @@ def index() -> Response:
         waiting=waiting,
         streaks=streaks,
         healths=ops.health.read_tenant_health(ctx, page.rows),
-        away=fleet.sorted_omitted_node_names(),
+        away=sorted(ctx.unreachable_node_names),
         next=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
         prev=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
     )
@@ -195,7 +194,7 @@ def _read_tenant_page_context(id_: str) -> dict[str, Any]:
             grouped, (), dlq_filter, before=read_displayed_group_hashes()
         ),
         "actions": actions.buttons_for_tenant(tenant, g.actor),
-        "is_away": tenant.node in fleet.sorted_omitted_node_names(),
+        "is_away": tenant.node in ctx.unreachable_node_names,
         # A bound user sees no moves, because ``tenant.node`` is hidden from them.
         "moves": list_unfinished_moves(current_request_connection(), id_) if tenant.node else (),
     }

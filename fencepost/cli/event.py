@@ -220,7 +220,7 @@ def publish_command(
         event = NewEvent(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
-        published = ops.batches.publish_event(db, event)
+        published = ops.publishing.publish_event(db, event)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
@@ -239,8 +239,8 @@ def _publish_ndjson_batch(file: BinaryIO, envelope: EventRoutingAndRefs, *, as_j
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
     with open_session(require=("keys",), role="producer") as db:
         try:
-            published = ops.batches.publish_batch(db, entries, envelope)
-        except ops.batches.RefusedLineError as refusal:
+            published = ops.publishing.publish_batch(db, entries, envelope)
+        except ops.publishing.RefusedLineError as refusal:
             if isinstance(refusal.error, InvalidInputError):
                 raise InvalidInputError(refusal.error.field, str(refusal)) from None
             raise

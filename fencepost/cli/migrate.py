@@ -12,6 +12,7 @@ from fencepost.cli.terminal import print_to_stderr
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations import first_access, migrations, release
 from fencepost.operations.connections import open_cli_connection
+from fencepost.operations.fleet.migrations import NodeNotMigratedError
 from fencepost.settings import Settings
 
 
@@ -56,7 +57,7 @@ def migrate_command(**flags: bool) -> None:
             for node, revision in steps:
                 subject = f"Node {node}: the schema" if node else "The schema"
                 click.echo(f"{subject} {settings.schema} is at {revision}.")
-        except migrations.NodeNotMigratedError as error:
+        except NodeNotMigratedError as error:
             raise click.ClickException(str(error)) from error  # this keeps its line breaks
         set_up_first_access(settings)
         if upcoming:

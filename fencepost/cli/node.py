@@ -19,7 +19,8 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
-from fencepost.operations.membership import add_node, remove_node
+from fencepost.operations.fleet.membership import add_node, remove_node
+from fencepost.operations.fleet.nodes import open_fleet_connections
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership
 from fencepost.store.fleet.nodes import NodeHealth, SelfReportedNodeStatus
@@ -91,8 +92,7 @@ def list_nodes(*, as_json: bool) -> None:
 
     The exit status is 0 whatever their state. For a check that fails, use: fencepost doctor
     """
-    with open_session() as db:
-        connections = db.connect_to_all_nodes()
+    with open_session() as db, open_fleet_connections(db.conn, db.settings, db.role) as connections:
         nodes = connections.read_health_of_each_node()
     if as_json:
         print_json([_node_as_json(one) for one in nodes])

@@ -30,8 +30,8 @@ from fencepost.errors import (
 )
 from fencepost.events import TENANT_WILDCARD
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations.connections import CommandContext, open_cli_connection, settings_for_node
-from fencepost.operations.context import Caller
+from fencepost.operations.connections import open_cli_connection, settings_for_node
+from fencepost.operations.context import Caller, OperationContext
 from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
@@ -43,7 +43,6 @@ from fencepost.store.connections import (
 )
 from fencepost.store.fleet import Fleet, Node, edits, read_fleet, tenant_home_and_former_nodes
 from fencepost.store.fleet.asking import connect_to_nodes
-from fencepost.store.fleet.nodes import NodeConnections
 
 ResultT = TypeVar("ResultT")
 
@@ -52,7 +51,7 @@ class DeliberateRollbackError(Exception):
     """Raised to roll back a transaction on purpose, as a dry run does."""
 
 
-class Session(CommandContext):
+class Session(OperationContext):
     """A command's database connections: the configured database, and other nodes on demand.
 
     All connections are in autocommit mode, and use ``role``.
@@ -213,20 +212,6 @@ class Session(CommandContext):
             print_to_stderr(
                 f"Node {name} does not have this change yet, {effect}; see: fencepost node list"
             )
-
-    def connect_to_all_nodes(self) -> NodeConnections:
-        self._connect_to_nodes(self.fleet)
-        reachable_nodes = (node for node in self.fleet if node.name not in self._errors_by_node)
-        away = {
-            node.name: self._errors_by_node[node.name]
-            for node in self.fleet
-            if node.name in self._errors_by_node
-        }
-        return NodeConnections(
-            self.fleet,
-            {node.name: self._get_or_open_node_conn(node) for node in reachable_nodes},
-            away,
-        )
 
     def _get_or_open_node_conn(self, node: Node) -> Connection[Any]:
         self._connect_to_nodes([node])

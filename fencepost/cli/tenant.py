@@ -40,7 +40,7 @@ from fencepost.errors import NotFoundError
 from fencepost.files import read_all_within_limit
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
-from fencepost.operations.moves import MoveInterruptedError, MoveResult, move_tenants
+from fencepost.operations.fleet.moves import MoveInterruptedError, MoveResult, move_tenants
 from fencepost.settings import Settings
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import PortalLink

@@ -6,7 +6,6 @@ Each use case that writes is one function here, which opens its audited transact
 from fencepost.operations import (
     accounts,
     audit,
-    batches,
     bulk,
     dead_letters,
     deliveries,
@@ -17,7 +16,6 @@ from fencepost.operations import (
     incidents,
     logins,
     mail,
-    nodes,
     pauses,
     payloads,
     publishing,
@@ -31,7 +29,7 @@ from fencepost.operations import (
 )
 
 __all__ = [
-    "accounts", "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log",
-    "event_types", "health", "holds", "incidents", "logins", "mail", "nodes", "pauses", "payloads",
+    "accounts", "audit", "bulk", "dead_letters", "deliveries", "event_log",
+    "event_types", "health", "holds", "incidents", "logins", "mail", "pauses", "payloads",
     "publishing", "sources", "statistics", "subscriptions", "tenants", "tokens", "users", "workers",
 ]  # fmt: skip

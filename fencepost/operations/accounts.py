@@ -92,12 +92,9 @@ def _run_patiently(
     ctx: OperationContext, work: Callable[[Connection[Any]], T], tenant: str | None
 ) -> Sequence[T]:
     """Run work on a tenant's nodes, allowing for large accounts whose rows are not in memory."""
-
-    def run(_: Connection[Any]) -> T:
-        with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
-            return work(conn)
-
-    return ctx.run_on_each_node(run, ctx.nodes_to_query(tenant))
+    return ctx.transact_on_each_node(
+        work, ctx.nodes_to_query(tenant), timeout=SLOW_DRAFT_STATEMENT_TIMEOUT
+    )
 
 
 def read_breakdown(ctx: OperationContext, incident: Incident, sub: Subscription) -> Breakdown:

@@ -171,7 +171,7 @@ class OperationContext(ABC):
     ) -> list[T]:
         """Run ``work`` on each reachable node of ``among``, or of all; return the results in order.
 
-        The calls may run concurrently, and ``work`` must open a ``transaction`` to write. Raises
+        The calls may run concurrently, and need a ``transaction`` to write. Raises
         NodeUnreachableError if no node is reachable.
         """
 
@@ -199,6 +199,25 @@ class OperationContext(ABC):
         """In a fleet, make the owner the current node. Raises NodeUnreachableError."""
         if self.fleet:
             self.switch_to_node(self.fleet.owner)
+
+    def using_owner_node(self) -> AbstractContextManager[None]:
+        """Like ``switch_to_owner_node``, for the length of a ``with`` block."""
+        return self.using_node(self.fleet.owner if self.fleet else None)
+
+    def transact_on_each_node(
+        self,
+        work: Callable[[Connection[Any]], T],
+        among: Sequence[Node] | None = None,
+        *,
+        timeout: str | None = None,
+    ) -> list[T]:
+        """Like ``run_on_each_node``, with each call in a ``transaction``."""
+
+        def transact(_: Connection[Any]) -> T:
+            with self.transaction(timeout=timeout) as conn:
+                return work(conn)
+
+        return self.run_on_each_node(transact, among)
 
     def run_configuration_query(self, work: Callable[[Connection[Any]], T]) -> T:
         """Run a query of the configuration, which any node can answer from its copy."""

@@ -1,8 +1,8 @@
-"""Starting and releasing holds. They are written to each node, so they need no owner."""
+"""Starting and releasing holds."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -15,6 +15,7 @@ from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import Discard
 from fencepost.operations.bulk import get_merged_actions, list_typos
 from fencepost.operations.context import OperationContext
+from fencepost.operations.fleet.holds import list_missed_releases, name_other_nodes, save_on_nodes
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import validate_action_reason
 from fencepost.store.sending import holds
@@ -25,12 +26,6 @@ class Release(NamedTuple):
 
     hold: Hold
     unreachable_nodes: Sequence[str]
-
-
-class _NodeReport(NamedTuple):
-    node: Node | None
-    has_hold: bool
-    in_flight: int
 
 
 def list_standing_holds(ctx: OperationContext) -> list[Hold]:
@@ -56,19 +51,17 @@ def start_hold(ctx: OperationContext, types: Sequence[str] | None, reason: str) 
         raise InvalidInputError("reason", "reason is required: say why you hold sending")
     ctx.refresh_fleet()
     # Store the releases that this node missed, or add_hold could return a released hold.
-    standing = [hold.id for hold in holds.list_holds(ctx.conn)]
-    known = holds.merge_holds(ctx.run_on_each_node(lambda conn: holds.list_holds(conn, standing)))
+    missed = list_missed_releases(ctx)
     with ctx.audited_transaction("hold.start") as (conn, actor):
-        for each in known:
-            if each.released_at:
-                holds.save_hold(conn, each)
+        for each in missed:
+            holds.save_hold(conn, each)
         hold = holds.add_hold(conn, globs, checked_reason, actor=actor)
-    _save_on_nodes(ctx, hold)
+    save_on_nodes(ctx, hold)
     confirmed = dict(
         ctx.run_on_each_node(lambda conn: (ctx.current_node, holds.confirm_holds(conn)))
     )
     effect = read_effect(ctx, hold)
-    unreachable = sorted({*effect.unreachable_nodes, *_other_nodes(ctx, confirmed)})
+    unreachable = sorted({*effect.unreachable_nodes, *name_other_nodes(ctx, confirmed)})
     return replace(effect, is_confirmed=all(confirmed.values()), unreachable_nodes=unreachable)
 
 
@@ -87,7 +80,7 @@ def release_hold(ctx: OperationContext, id_: UUID, *, force: bool = False) -> Re
                     f" {' '.join(map(str, gaps))} To accept that, force the release."
                 )
             hold = holds.release_hold(conn, hold, actor=actor)
-    return Release(hold, _other_nodes(ctx, _save_on_nodes(ctx, hold)))
+    return Release(hold, save_on_nodes(ctx, hold))
 
 
 def list_discard_gaps(ctx: OperationContext, hold: Hold | None = None) -> list[DiscardGap]:
@@ -101,18 +94,15 @@ def list_discard_gaps(ctx: OperationContext, hold: Hold | None = None) -> list[D
 def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
     """Return what may still be sent despite a hold."""
 
-    def report(conn: Connection[Any]) -> _NodeReport:
-        return _NodeReport(
-            ctx.current_node,
-            hold in holds.list_holds(conn),
-            holds.count_in_flight(conn, hold),
-        )
+    def report(conn: Connection[Any]) -> tuple[Node | None, int]:
+        holder = ctx.current_node if hold in holds.list_holds(conn) else None
+        return holder, holds.count_in_flight(conn, hold)
 
-    reports = ctx.run_on_each_node(report)
+    holders, in_flight = zip(*ctx.run_on_each_node(report), strict=True)
     return HoldEffect(
         hold,
-        in_flight=sum(each.in_flight for each in reports),
-        unreachable_nodes=_other_nodes(ctx, [each.node for each in reports if each.has_hold]),
+        in_flight=sum(in_flight),
+        unreachable_nodes=name_other_nodes(ctx, holders),
         typos=list_typos(ctx, hold.event_types),
     )
 
@@ -126,17 +116,3 @@ def count_held(ctx: OperationContext, hold: Hold) -> HeldCount:
         sum(each.behind for each in counts),
         any(each.is_capped for each in counts),
     )
-
-
-def _save_on_nodes(ctx: OperationContext, hold: Hold) -> list[Node | None]:
-    def save(_: Connection[Any]) -> Node | None:
-        with ctx.transaction() as conn:
-            holds.save_hold(conn, hold)
-        return ctx.current_node
-
-    return ctx.run_on_each_node(save) if ctx.fleet else []
-
-
-def _other_nodes(ctx: OperationContext, nodes: Collection[Node | None]) -> list[str]:
-    names = {node.name for node in nodes if node}
-    return [node.name for node in ctx.fleet if node.name not in names]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -13,7 +12,8 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
 from fencepost.errors import ConflictError, FencepostError
-from fencepost.operations.connections import CommandContext
+from fencepost.operations.context import OperationContext
+from fencepost.operations.fleet.keys import connect_to_all_databases
 from fencepost.store.configuration.keys import (
     DatabaseKeyStore,
     is_rotation_complete,
@@ -26,8 +26,6 @@ from fencepost.store.configuration.rewrapping import (
     count_rows_by_key,
     rewrap_in_batches,
 )
-from fencepost.store.fleet import REPLICATION_TIMEOUT_SECONDS, write_replication_mark
-from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.verify import ProgressBarFactory
 from fencepost.store.relay import sources
@@ -58,10 +56,10 @@ class Rotation:
 
 
 def list_keys(
-    ctx: CommandContext, *, warn: Callable[[str], object]
+    ctx: OperationContext, *, warn: Callable[[str], object]
 ) -> tuple[list[KeyListingRow], list[str]]:
     """Return the configured and used keys, and the sources whose rows could not be counted."""
-    with _connect_to_all_nodes(ctx) as (conns, _):
+    with connect_to_all_databases(ctx) as (conns, _):
         rings = _keyrings_by_setting(ctx, is_read_only=True)
         # Sources come first, so that a row that is relayed meanwhile is not missed.
         relay_counts, uncounted = _count_relay_rows(ctx.conn, rings)
@@ -77,9 +75,9 @@ def list_keys(
     return rows, list(uncounted)
 
 
-def rotate_keys(ctx: CommandContext, *, watch: ProgressBarFactory) -> Rotation:
+def rotate_keys(ctx: OperationContext, *, watch: ProgressBarFactory) -> Rotation:
     """Rewrap all stored data with the first key of each setting. Safe to interrupt and repeat."""
-    with _connect_to_all_nodes(ctx) as (conns, nodes):
+    with connect_to_all_databases(ctx) as (conns, wait_for_copies):
         owner = ctx.conn
         rings = _keyrings_by_setting(ctx, is_read_only=False)
         _require_workers_have_keys(conns, rings)
@@ -92,7 +90,7 @@ def rotate_keys(ctx: CommandContext, *, watch: ProgressBarFactory) -> Rotation:
             _rotate_kms_key_if_needed(owner, ring, of_setting)
         active = {setting: ring.sealing_key_id for setting, ring in rings.items()}
         # Every node must have the new keys before any row is rewrapped with them.
-        _wait_for_replication(owner, nodes)
+        wait_for_copies()
         actor = ctx.caller.name
         write_audit_entry(owner, actor=actor, action="keys.rotate", target="-", params=active)
         totals = {
@@ -101,48 +99,18 @@ def rotate_keys(ctx: CommandContext, *, watch: ProgressBarFactory) -> Rotation:
             if by_key or not kind.is_optional
         }
         rotation = _rewrap_under_active_keys(conns, rings, totals, watch)
-        _wait_for_replication(owner, nodes)
+        wait_for_copies()
         if not rotation.failures:
             record_rotation_complete(owner, list(active.values()))
     return rotation
 
 
-@contextmanager
-def _connect_to_all_nodes(
-    ctx: CommandContext,
-) -> Iterator[tuple[_DatabaseConnections, NodeConnections]]:
-    """Switch to the owner, and yield a connection to every database, the owner's first.
-
-    Raises if a tenant moves, since its rows could then be missed on both nodes.
-    """
-    nodes = ctx.connect_to_all_nodes()
-    ctx.switch_to_owner_node()
-    nodes.require_all_reachable("it may need any of the keys")
-    before = _read_node_tenant_pairs(nodes)
-    yield list(nodes.conns.values()) or [ctx.conn], nodes
-    if moved := before - _read_node_tenant_pairs(nodes):
-        raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
-
-
-def _keyrings_by_setting(ctx: CommandContext, *, is_read_only: bool) -> dict[str, Keyring]:
+def _keyrings_by_setting(ctx: OperationContext, *, is_read_only: bool) -> dict[str, Keyring]:
     key_store = DatabaseKeyStore(ctx.settings, "owner", is_read_only=is_read_only)
     return {
         "FENCEPOST_KEYS": ctx.settings.keyring(key_store),
         "FENCEPOST_ENDPOINT_KEYS": ctx.settings.endpoint_keyring(key_store),
     }
-
-
-def _read_node_tenant_pairs(connections: NodeConnections) -> set[tuple[str, str]]:
-    homes = set()
-    for name, conn in connections.conns.items():
-        for resident in read_resident_tenants(conn):
-            if resident.is_moving:
-                raise ConflictError(
-                    f"tenant {resident.tenant!r} is moving; run this after its move"
-                )
-            if resident.state == "here":
-                homes.add((name, resident.tenant))
-    return homes
 
 
 def _require_workers_have_keys(conns: _DatabaseConnections, rings: Mapping[str, Keyring]) -> None:
@@ -153,17 +121,6 @@ def _require_workers_have_keys(conns: _DatabaseConnections, rings: Mapping[str, 
                     f"worker {lacking[0]} lacks key {rings[setting].sealing_key_id}, so it could"
                     f" not send what is rewrapped; add that key to its {setting} and restart it"
                 )
-
-
-def _wait_for_replication(owner: Connection[Any], connections: NodeConnections) -> None:
-    mark = write_replication_mark(owner)
-    if not mark:
-        return
-    if behind := connections.wait_for_replication(mark, seconds=5 * REPLICATION_TIMEOUT_SECONDS):
-        raise ConflictError(
-            f"changes do not reach node {behind[0]}, so it still needs the old keys;"
-            " see: fencepost doctor, then run this again"
-        )
 
 
 def _count_rows_by_key(

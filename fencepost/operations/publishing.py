@@ -1,72 +1,84 @@
-"""Publishing on a tenant's home node in a fleet, with retries while the tenant is being moved."""
+"""Publishing an event, or an NDJSON batch as a whole, even across nodes."""
 
 from __future__ import annotations
 
-import threading
-import time
-from collections.abc import Callable, Collection, Mapping
-from typing import Final, TypeVar
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
 from uuid import UUID
 
-from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
+from psycopg import Connection
+
+from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE
+from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventLine
 from fencepost.operations.context import OperationContext
-from fencepost.producer import make_event
-from fencepost.publish import publish_event_batch
-from fencepost.store.fleet import (
-    STALE_COPY_MESSAGE,
-    Node,
-    edits,
-    is_stale_copy_error,
-    read_tenant_home_nodes,
+from fencepost.operations.fleet.publishing import (
+    NodeByTenant,
+    publish_for_tenant,
+    publish_on_tenant_nodes,
 )
+from fencepost.producer import NewEvent, Published, make_event
+from fencepost.publish import BatchWriter, publish_event_batch, validate_event_batch
+from fencepost.store.fleet import Node
 from fencepost.store.history.audit import log_single_object_action
+from fencepost.traces import Trace
 
-T = TypeVar("T")
-NodeByTenant = Mapping[str | None, Node | None]
-"""Each tenant's node, or None on a single database. Events without a tenant go to the owner."""
+PUBLISH_STATEMENT_TIMEOUT: Final = "15s"
+"""The timeout for publishing a batch, which may wait for others with the same idempotency keys."""
 
-TENANT_MOVE_TIMEOUT_SECONDS: Final = 5.0
-_MOVE_RETRY_DELAY_SECONDS: Final = 0.05
-
-
-class TenantMovingError(DatabaseUnavailableError):
-    """No node accepted a tenant's events in time, because the tenant is being moved."""
+_EVENT_NUMBER_IN_ERROR_PATTERN: Final = re.compile(r"event (\d+): ")
+"""The prefix with which ``publish_event_batch`` identifies an invalid event in a batch."""
 
 
-class NodeConfigStaleError(DatabaseUnavailableError):
-    """The tenant, or the subscription that a request names, has not replicated to its node yet."""
+class RefusedLineError(FencepostError):
+    """One line's event was refused with ``error``, and so nothing was published."""
+
+    def __init__(self, entries: Sequence[ParsedEventLine], error: Exception) -> None:
+        prefix = _EVENT_NUMBER_IN_ERROR_PATTERN.match(str(error))
+        index = int(prefix[1]) - 1 if prefix else 0
+        self.line = entries[index].line
+        self.error = error
+        super().__init__(self.message_with_line_number(str(error)))
+
+    def message_with_line_number(self, message: str) -> str:
+        """Replace a message's "event N" prefix with the line number, which counts blank lines."""
+        prefix = _EVENT_NUMBER_IN_ERROR_PATTERN.match(message)
+        if prefix:
+            message = message[prefix.end() :]
+        return f"Line {self.line}: {message}"
 
 
-def publish_on_tenant_nodes(
-    ctx: OperationContext, tenants: Collection[str | None], publish: Callable[[NodeByTenant], T]
-) -> T:
-    """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
-    deadline = time.monotonic() + TENANT_MOVE_TIMEOUT_SECONDS
-    homes = _find_tenant_nodes(ctx, tenants)
-    while True:
-        try:
-            result = publish(homes)
-        except WrongNodeError as error:
-            ctx.cache_tenant_nodes(dict.fromkeys(tenants))
-            right_node = _find_node_by_name(ctx, error.node)
-            if right_node is None or time.monotonic() > deadline:
-                raise _translate_wrong_node_error(ctx, error) from error
-            ctx.release_connections()  # do not hold a connection while waiting
-            threading.Event().wait(_MOVE_RETRY_DELAY_SECONDS)
-            # The error names the right node but not the tenant, so with several tenants look their
-            # nodes up again.
-            if len(tenants) == 1:
-                homes = dict.fromkeys(tenants, right_node)
-            else:
-                homes = _find_tenant_nodes(ctx, tenants)
-        except Exception as error:
-            if isinstance(error, NotFoundError) or getattr(error, "field", None) == "subscription":
-                _check_nodes_up_to_date(ctx, homes)
-            raise
-        else:
-            ctx.cache_tenant_nodes(homes)
-            return result
+class PartlyPublishedError(FencepostError):
+    """One node failed after another had committed its part of the batch.
+
+    ``may_repeat`` is true if idempotency keys make it safe to send the whole batch again.
+    """
+
+    def __init__(self, lines: Sequence[int], *, may_repeat: bool) -> None:
+        self.lines = lines
+        self.may_repeat = may_repeat
+        super().__init__(self.format_message(f"The lines {', '.join(map(str, lines))}"))
+
+    def format_message(self, which: str) -> str:
+        """Return the error message, with ``which`` naming the lines that may be missing."""
+        again = "the batch again" if self.may_repeat else "only those again"
+        return (
+            f"A database failed during the commit. {which} may be missing, and all others were"
+            f" published. Send {again}."
+        )
+
+
+def publish_event(ctx: OperationContext, event: NewEvent, trace: Trace | None = None) -> Published:
+    """Publish one event."""
+
+    def publish() -> Published:
+        with ctx.transaction(timeout=PUBLISH_STATEMENT_TIMEOUT) as conn:
+            return publish_event_batch(conn, [event], trace=trace, producer=ctx.producer())[0]
+
+    return publish_for_tenant(ctx, event.tenant, publish)
 
 
 def publish_user_entered_event(
@@ -83,64 +95,107 @@ def publish_user_entered_event(
         None,
     )
 
-    def publish_on_tenant_node(homes: NodeByTenant) -> UUID:
-        with (
-            ctx.using_node(homes[event.tenant]),
-            ctx.audited_transaction("event.publish") as (conn, actor),
-        ):
+    def publish() -> UUID:
+        with ctx.audited_transaction("event.publish") as (conn, actor):
             (published,) = publish_event_batch(conn, [event], producer=ctx.producer())
             log_single_object_action(
                 conn, actor, "event.publish", published.id, {"type": event.event_type}
             )
         return published.id
 
-    return publish_on_tenant_nodes(ctx, [event.tenant], publish_on_tenant_node)
+    return publish_for_tenant(ctx, event.tenant, publish)
 
 
-def _translate_wrong_node_error(
-    ctx: OperationContext, refusal: WrongNodeError
-) -> DatabaseUnavailableError:
-    message = "Events cannot be accepted right now. Try again shortly."
-    if is_stale_copy_error(refusal):
-        if ctx.may_see_node_names:
-            message = STALE_COPY_MESSAGE
-        return NodeConfigStaleError(message)
-    if ctx.may_see_node_names:
-        message = str(refusal)
-    return TenantMovingError(message)
+def publish_batch(
+    ctx: OperationContext,
+    entries: Sequence[ParsedEventLine],
+    address: EventRoutingAndRefs,
+    trace: Trace | None = None,
+) -> list[Published]:
+    """Publish all entries or none. ``address`` applies to every line."""
+    events = [_event_from_line(ctx, entry, address) for entry in entries]
+    publish = partial(_publish_across_nodes, ctx, entries, events, trace)
+    return publish_on_tenant_nodes(ctx, {each.tenant for each in events}, publish)
 
 
-def _check_nodes_up_to_date(ctx: OperationContext, homes: NodeByTenant) -> None:
-    """Raise NodeConfigStaleError if a tenant's node is still waiting for a subscription change."""
-    ctx.release_connections()
-    for tenant, node in homes.items():
-        if node is not None and not node.is_owner:
-            with ctx.using_node(node), ctx.make_node_connector()(node) as conn:
-                if edits.are_events_embargoed(conn, tenant):
-                    raise NodeConfigStaleError(
-                        "A recent change is still on its way. Try again shortly."
-                    )
-
-
-def _find_tenant_nodes(ctx: OperationContext, tenants: Collection[str | None]) -> NodeByTenant:
-    if not ctx.fleet:
-        return dict.fromkeys(tenants)
-    if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
-        return dict.fromkeys(tenants, ctx.nodes_to_query()[0])
-    homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
-    if tenant_ids := list(filter(None, tenants)):
-        node_names = ctx.run_configuration_query(
-            lambda conn: read_tenant_home_nodes(conn, tenant_ids)
+def _event_from_line(
+    ctx: OperationContext, entry: ParsedEventLine, batch: EventRoutingAndRefs
+) -> NewEvent:
+    line = entry.address
+    tenant = ctx.caller.tenant_to_act_for(line.tenant or batch.tenant)
+    subscription = line.subscription or batch.subscription
+    if batch.tenant not in {None, tenant}:
+        raise InvalidLineError(entry.line, "tenant", "this is not the tenant of the batch.")
+    if batch.subscription not in {None, subscription}:
+        raise InvalidLineError(
+            entry.line, "subscription", "this is not the subscription of the batch."
         )
-        for tenant, name in node_names.items():
-            homes[tenant] = _find_node_by_name(ctx, name)
-            if homes[tenant] is None:
-                raise ctx.node_unreachable_error(name)
-        if len({*homes.values(), ctx.current_node}) > 1:
-            ctx.release_connections()  # do not hold one node's connection while using another node
-    return homes
+    envelope = EventRoutingAndRefs(
+        tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription
+    )
+    try:
+        return NewEvent(
+            entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *envelope
+        )
+    except InvalidInputError as error:
+        raise InvalidLineError(entry.line, error.field, str(error)) from None
 
 
-def _find_node_by_name(ctx: OperationContext, name: str) -> Node | None:
-    fleet = ctx.fleet if any(node.name == name for node in ctx.fleet) else ctx.refresh_fleet()
-    return next((node for node in fleet if node.name == name), None)
+def _owner_first_sort_key(node: Node | None) -> tuple[bool, str] | tuple[()]:
+    if node is None:
+        return ()
+    return not node.is_owner, node.name
+
+
+def _publish_across_nodes(
+    ctx: OperationContext,
+    entries: Sequence[ParsedEventLine],
+    events: Sequence[NewEvent],
+    trace: Trace | None,
+    homes: NodeByTenant,
+) -> list[Published]:
+    """Publish in nested transactions, one per node, so that all nodes write before any commits."""
+    # Take the nodes' connections in the same order as dashboard pages do, owner first, because a
+    # deadlock between connection pools would go undetected.
+    first, *others = sorted(set(homes.values()), key=_owner_first_sort_key)
+    indexes_by_node = {
+        node: [at for at, event in enumerate(events) if homes[event.tenant] == node]
+        for node in (first, *others)
+    }
+    committed: dict[int, Published] = {}
+
+    @contextmanager
+    def transaction_on(node: Node | None) -> Iterator[Connection[Any]]:
+        try:
+            with ctx.using_node(node), ctx.transaction(timeout=PUBLISH_STATEMENT_TIMEOUT) as conn:
+                yield conn
+        except (InvalidInputError, IdempotencyConflictError) as error:
+            raise RefusedLineError([entries[at] for at in indexes_by_node[node]], error) from None
+
+    def validate(node: Node | None, conn: Connection[Any]) -> BatchWriter:
+        part = [events[at] for at in indexes_by_node[node]]
+        return validate_event_batch(conn, part, producer=ctx.producer())
+
+    # Schema checks can take so long that PostgreSQL would end the outer transactions as idle.
+    writers = {}
+    for node in others:
+        with transaction_on(node) as conn:
+            writers[node] = validate(node, conn)
+
+    def publish_in_nested_transactions(node: Node | None, *inner: Node | None) -> None:
+        with transaction_on(node) as conn:
+            write = writers.get(node) or validate(node, conn)
+            published = write(conn, trace)
+            if inner:
+                publish_in_nested_transactions(*inner)
+        committed.update(zip(indexes_by_node[node], published, strict=True))
+
+    try:
+        publish_in_nested_transactions(first, *others)
+    except Exception as error:
+        if not committed:
+            raise
+        missing = [entry.line for at, entry in enumerate(entries) if at not in committed]
+        may_repeat = all(events[at].idempotency_key for at in committed)
+        raise PartlyPublishedError(missing, may_repeat=may_repeat) from error
+    return [committed[at] for at in range(len(events))]

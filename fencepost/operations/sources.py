@@ -103,7 +103,7 @@ def count_unsent_rows(ctx: OperationContext, scope: UnsentScope) -> dict[str, in
     """Count each source's waiting rows in a scope. None means paused, or no answer in time."""
     counts: dict[str, int | None] = {}
     specs = []
-    with suppress(NodeUnreachableError), ctx.using_node(ctx.fleet.owner if ctx.fleet else None):
+    with suppress(NodeUnreachableError), ctx.using_owner_node():
         for source in sources.list_sources(ctx.conn):
             counts[source.name] = None
             if source.paused_at is None:

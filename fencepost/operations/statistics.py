@@ -49,17 +49,11 @@ def make_node_query_runner(
 
     ``timeout`` is the statement timeout.
     """
-
-    def run_with_timeout(query: Callable[[Connection[Any]], T], conn: Connection[Any]) -> T:
-        if timeout is None:
-            return query(conn)
-        with ctx.transaction(timeout=timeout):
-            return query(conn)
-
-    def run_on_each_node(query: Callable[[Connection[Any]], T], /) -> Sequence[T]:
-        return ctx.run_on_each_node(partial(run_with_timeout, query), ctx.nodes_to_query(tenant))
-
-    return run_on_each_node
+    if timeout is None:
+        return lambda query: ctx.run_on_each_node(query, ctx.nodes_to_query(tenant))
+    return lambda query: ctx.transact_on_each_node(
+        query, ctx.nodes_to_query(tenant), timeout=timeout
+    )
 
 
 class QueryBatch:

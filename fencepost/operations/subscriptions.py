@@ -12,7 +12,9 @@ from uuid import UUID
 from fencepost.errors import ConflictError, ForbiddenError, InvalidInputError, RateLimitedError
 from fencepost.models import Subscription
 from fencepost.operations.context import OperationContext
-from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
+from fencepost.operations.fleet.publishing import (
+    publish_for_tenant,
+)
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import read_old_secrets_expiry, unseal_urls
 from fencepost.store.history.audit import write_audit_entry
@@ -262,11 +264,8 @@ def revoke_old_secrets(ctx: OperationContext, id_: UUID) -> tuple[Subscription, 
 def send_test_event(ctx: OperationContext, id_: UUID, event_type: str | None = None) -> UUID:
     """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
-    def publish_on_tenant_node(homes: NodeByTenant) -> UUID:
-        with (
-            ctx.using_node(homes[tenant]),
-            ctx.audited_transaction("subscription.test", id_) as (conn, actor),
-        ):
+    def publish() -> UUID:
+        with ctx.audited_transaction("subscription.test", id_) as (conn, actor):
             if ctx.caller.tenant is not None:
                 subscriptions.serialize_tenant_limit_checks(conn, ctx.caller.tenant)
                 recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
@@ -284,7 +283,7 @@ def send_test_event(ctx: OperationContext, id_: UUID, event_type: str | None = N
             )
 
     tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
-    return publish_on_tenant_nodes(ctx, [tenant], publish_on_tenant_node)
+    return publish_for_tenant(ctx, tenant, publish)
 
 
 def preview_filter_and_transform(

@@ -1,23 +1,21 @@
-"""Changing and reading tenants, whose data may be on several nodes, and their portal access."""
+"""Changing and reading tenants, and their portal access."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from psycopg import Connection
 
-from fencepost.errors import NodeUnreachableError, NotFoundError
-from fencepost.events import TENANT_WILDCARD
+from fencepost.errors import NodeUnreachableError
 from fencepost.models import ApiToken, Tenant, TenantHealthStats
 from fencepost.operations.context import OperationContext
+from fencepost.operations.fleet.tenants import require_erasure_scans_done, with_erasure_on_nodes
 from fencepost.operations.statistics import QueryBatch
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
-from fencepost.store.each_node import latest_time
-from fencepost.store.fleet import read_tenant_home_nodes
 from fencepost.store.relay import erasures
 
 
@@ -32,11 +30,7 @@ def create_or_update_tenant(
         ctx.refresh_fleet()  # the database may have only just become a fleet
     asked = {**limits, "node": node} if node else limits
     with ctx.audited_transaction("tenant.create", id_, request_params=asked) as (conn, actor):
-        with suppress(NotFoundError):
-            if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
-                for tenant_node in ctx.nodes_to_query(id_):
-                    with ctx.using_node(tenant_node):
-                        tenants.require_erasure_scan_done(ctx.conn, id_)
+        require_erasure_scans_done(ctx, id_)
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
 
 
@@ -86,13 +80,11 @@ def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1
     with ctx.audited_transaction("tenant.remove", id_) as (conn, actor):
         removed = tenants.remove_tenant(conn, id_, actor=actor)
 
-    def erase_batch_on_node(_: Connection[Any]) -> int:
-        with ctx.transaction() as conn:
-            return tenants.erase_tenant_data_batch(conn, id_)
-
     with suppress(NodeUnreachableError):
         for _ in range(batches):
-            if not any(ctx.run_on_each_node(erase_batch_on_node)):
+            if not any(
+                ctx.transact_on_each_node(lambda conn: tenants.erase_tenant_data_batch(conn, id_))
+            ):
                 break
         return read_tenant(ctx, id_)
     return replace(removed, erased_at=None)
@@ -120,47 +112,17 @@ def with_erasure_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
     awaited = _list_awaited_sources(ctx, tenant.id)
     if awaited is None or awaited:
         return replace(tenant, erased_at=None, awaited_sources=awaited or ())
-    return _with_nodes_status(ctx, tenant)
+    return with_erasure_on_nodes(ctx, tenant)
 
 
 def _list_awaited_sources(ctx: OperationContext, id_: str) -> Sequence[str] | None:
     """Return None if the caller may not see sources, or the owner cannot be asked."""
     if ctx.caller.tenant is None:
-        with suppress(NodeUnreachableError), ctx.using_node(ctx.fleet.owner if ctx.fleet else None):
+        with suppress(NodeUnreachableError), ctx.using_owner_node():
             return erasures.list_awaited_sources(ctx.conn, id_)
     return None
-
-
-def _with_nodes_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
-    if not (tenant.erased_at and ctx.fleet):
-        return tenant
-
-    def read_tenant_on_node(conn: Connection[Any]) -> Tenant:
-        with suppress(NotFoundError):
-            return tenants.get_tenant(conn, tenant.id)
-        return tenant
-
-    nodes = ctx.nodes_to_query(tenant.id)
-    times = []
-    with suppress(NodeUnreachableError):
-        times = [each.erased_at for each in ctx.run_on_each_node(read_tenant_on_node, nodes)]
-    is_done = all(times) and len(times) == len(nodes)
-    return replace(tenant, erased_at=latest_time(times) if is_done else None)
 
 
 def read_health_and_erasure(ctx: OperationContext, tenant: Tenant) -> TenantHealthStats:
     """Return a tenant's endpoint statistics and, if it was removed, the progress of erasure."""
     return QueryBatch(ctx, tenant.id).add_query(tenants.read_health_and_erasure, tenant)()
-
-
-def find_unreachable_tenants(
-    ctx: OperationContext, ids: Collection[str | None]
-) -> Mapping[str | None, str]:
-    """Map each of these tenants whose home node is unreachable to that node's name."""
-    if not ctx.unreachable_node_names or not ctx.may_see_node_names:
-        return {}
-    tenant_ids = [id_ for id_ in ids if id_ and id_ != TENANT_WILDCARD]
-    homes = dict.fromkeys(tenant_ids, ctx.fleet.owner.name) | read_tenant_home_nodes(
-        ctx.conn, tenant_ids
-    )
-    return {id_: name for id_, name in homes.items() if name in ctx.unreachable_node_names}

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
-from fencepost.errors import DatabaseUnavailableError, SchemaError
-from fencepost.operations.connections import CommandContext
-from fencepost.store.connections import translate_database_errors
-from fencepost.store.fleet.nodes import NodeConnections
-from fencepost.store.fleet.verify import FLEET_INVARIANTS, verify_fleet
+from fencepost.operations.context import OperationContext
+from fencepost.operations.fleet.nodes import open_fleet_connections
+from fencepost.operations.fleet.verify import verify_nodes
 from fencepost.store.history.verify import (
     INVARIANT_RULES,
     ProgressBarFactory,
-    RuleViolation,
     VerificationResult,
     verify_database,
 )
@@ -37,7 +34,7 @@ class Verification(NamedTuple):
 
 
 def verify_installation(
-    ctx: CommandContext,
+    ctx: OperationContext,
     *,
     since: datetime | timedelta | None,
     maximum: int | None,
@@ -68,31 +65,6 @@ def verify_installation(
         return Verification(result, rules, start, [node])
     if not ctx.fleet:
         return Verification(check(ctx.conn, None), rules, start)
-    result, nodes = _verify_nodes(ctx.connect_to_all_nodes(), check)
-    # Of FLEET_INVARIANTS, only "nodes" (every node answers) can be checked while the owner is
-    # unreachable. The others compare each node with the owner.
-    has_owner = ctx.fleet.owner.name in nodes
-    rules |= FLEET_INVARIANTS if has_owner else {"nodes": FLEET_INVARIANTS["nodes"]}
-    return Verification(result, rules, start, nodes)
-
-
-def _verify_nodes(
-    connections: NodeConnections, check: Callable[[Connection[Any], str], VerificationResult]
-) -> tuple[VerificationResult, list[str]]:
-    """Return the fleet's result, and the nodes checked. An unchecked node counts as a violation."""
-    result = VerificationResult("all", {})
-    checked = {}
-    away = dict(connections.away)
-    for name, conn in connections.conns.items():
-        try:
-            with translate_database_errors():
-                result.add_node_result(name, check(conn, name))
-            checked[name] = conn
-        except (DatabaseUnavailableError, SchemaError) as error:
-            away[name] = str(error)
-    result.add_violations(
-        RuleViolation("nodes", {"node": name, "error": why}) for name, why in away.items()
-    )
-    if connections.fleet.owner.name in checked:
-        result.add_violations(verify_fleet(NodeConnections(connections.fleet, checked, away)))
-    return result, list(checked)
+    with open_fleet_connections(ctx.conn, ctx.settings, "dashboard") as connections:
+        result, fleet_rules, nodes = verify_nodes(connections, check)
+    return Verification(result, {**rules, **fleet_rules}, start, nodes)

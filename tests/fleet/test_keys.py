@@ -3,7 +3,6 @@
 import json
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.operations import keys
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from support.commands import Commands
 from support.kms import AwsKms
@@ -38,7 +37,7 @@ def test_a_key_is_in_use_until_no_node_needs_it(fleet, environ, monkeypatch):
 
     with fleet.b.records.conn.transaction(), monkeypatch.context() as patch:
         fleet.b.rows("LOCK webhook_subscriptions IN SHARE MODE")
-        patch.setattr(keys, "REPLICATION_TIMEOUT_SECONDS", 0.2)
+        patch.setattr("fencepost.operations.fleet.keys.REPLICATION_TIMEOUT_SECONDS", 0.2)
         assert "node b, so it still needs the old keys" in run("rotate", status=1).stderr
         assert old_keys()[1] == endpoints
     run("rotate")

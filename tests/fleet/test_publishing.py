@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 
-from fencepost.operations import publishing
+from fencepost.operations.fleet import publishing
 from fencepost.operations.subscriptions import MAX_TEST_EVENTS_PER_MINUTE
 from fencepost.producer import Producer
 from fencepost.store.fleet import STALE_COPY_MESSAGE

@@ -1,20 +1,25 @@
-"""The state of a fleet's nodes."""
+"""Connecting to all nodes of a fleet, and reading their state."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import Any, Final
 
 from psycopg import Connection
 
 from fencepost.errors import NodeUnreachableError
+from fencepost.operations.connections import open_cli_connection, settings_for_node
 from fencepost.operations.context import OperationContext
-from fencepost.store.fleet import Node
+from fencepost.settings import Settings
+from fencepost.store.connections import DatabaseRole
+from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import (
+    NodeConnections,
     NodeHealth,
     NodeProblemKind,
     ReplicationSlot,
     SelfReportedNodeStatus,
+    open_node_connections,
     read_replication_slots,
     read_status,
 )
@@ -43,6 +48,17 @@ ADVICE_BY_PROBLEM: Final = {
         " `fencepost node leave`."
     ),
 }
+
+
+def open_fleet_connections(
+    conn: Connection[Any], settings: Settings, role: DatabaseRole
+) -> AbstractContextManager[NodeConnections]:
+    """Connect to every node of the fleet that ``conn`` belongs to, for a command."""
+    return open_node_connections(
+        read_fleet(conn),
+        conn,
+        lambda node: open_cli_connection(settings_for_node(settings, node), role),
+    )
 
 
 def read_health_of_nodes(ctx: OperationContext) -> list[NodeHealth]:
