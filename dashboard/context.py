@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, cast
 from flask import g, request
 from psycopg import Connection
 
+from fencepost import operations
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.db import database, fleet
 from fencepost.dashboard.db.models import db
@@ -30,6 +31,8 @@ from fencepost.operations.context import Caller, OperationContext
 from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet, Node, edits
+
+operations.import_all()
 
 log = logging.getLogger(__name__)
 

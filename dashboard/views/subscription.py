@@ -51,7 +51,7 @@ from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
 from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Delivery, Subscription
-from fencepost.operations.fleet.tenants import find_unreachable_tenants
+from fencepost.operations.fleet.health import find_unreachable_tenants
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import (
     has_valid_old_secrets,

@@ -10,7 +10,6 @@ import click
 from psycopg import Connection
 
 from fencepost import operations as ops
-from fencepost import shapes
 from fencepost.cli.filtering import (
     all_nodes_option,
     build_filter_and_limit_nodes,
@@ -35,7 +34,6 @@ from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
-from fencepost.shapes.convert import delivery_json, json_from_attributes, timeline_json
 from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.text import format_count_with_noun
@@ -66,6 +64,9 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         if explanation:
             print_to_stderr(explanation)
     if as_json:
+        from fencepost import shapes
+        from fencepost.shapes.convert import json_from_attributes
+
         print_json({"data": [json_from_attributes(shapes.Found, hit) for hit in hits]})
         return
     rows = [(hit.kind, hit.id, hit.label, hit.at) for hit in hits]
@@ -118,6 +119,8 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     timeline = details.timeline
     subscription = details.about.subscription
     if as_json:
+        from fencepost.shapes.convert import delivery_json, timeline_json
+
         print_json(
             {**delivery_json(delivery), "timeline": timeline_json(timeline, details.explanation)}
         )
@@ -225,6 +228,8 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
 
 def _print_replayed_or_discarded(delivery: Delivery, outcome_text: str, *, as_json: bool) -> None:
     if as_json:
+        from fencepost.shapes.convert import delivery_json
+
         print_json(delivery_json(delivery))
     else:
         click.echo(f"{delivery.id} {outcome_text}.")

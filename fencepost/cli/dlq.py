@@ -39,9 +39,7 @@ from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, is_of_unsent
 from fencepost.errors import ConflictError, NodeUnreachableError
 from fencepost.models import BulkAction, Discard, Replay
-from fencepost.shapes.convert import bulk_discard_json, bulk_replay_json
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
-from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.sending import bulk
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
@@ -235,6 +233,8 @@ def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -
     if action.state != "DRAFT":
         action = _show_replay_progress(db, action)
     if as_json:
+        from fencepost.shapes.convert import bulk_replay_json
+
         _print_bulk_action_json(bulk_replay_json(action))
     elif action.state == "DRAFT":
         click.echo(f"0 sent{_word_again_unless_backfill(action)}")
@@ -400,6 +400,8 @@ def _describe_discard_draft(draft: Discard, counts: UnsentCounts | None) -> str:
 
 def _run_discard_to_end(db: Session, started: Discard) -> Discard:
     """Process batches until the bulk discard is done. Workers may process batches too."""
+    from fencepost.store.installation.checks import is_any_worker_alive
+
     action = started
     sleeper = threading.Event()
     with _show_bulk_action_progress(started, "Discarding") as show:
@@ -419,6 +421,8 @@ def _run_discard_to_end(db: Session, started: Discard) -> Discard:
 
 def _print_discard_result(action: Discard, counts: UnsentCounts | None, *, as_json: bool) -> None:
     if as_json:
+        from fencepost.shapes.convert import bulk_discard_json
+
         _print_bulk_action_json(bulk_discard_json(action, counts))
     else:
         skipped = f", {action.skipped} skipped" if action.skipped else ""

@@ -25,14 +25,11 @@ from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Delivery, ErrorClass
-from fencepost.shapes.convert import delivery_json
 from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
 )
-from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.lists import read_database_time
-from fencepost.store.statistics.figures import resolve_time_window
 
 _CHOICES_BY_LIST_FILTER: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),
@@ -131,6 +128,8 @@ def note_if_period_is_empty(db: Session, scope: DeliveryFilter) -> None:
     """Warn if --from and --to leave no time. That is no error, since a script may mean it."""
     if scope.since is None:
         return
+    from fencepost.store.statistics.figures import resolve_time_window
+
     now = read_database_time(db.conn)
     window = resolve_time_window(db.conn, scope.since, scope.until)
     if window.since >= min(window.until, now):
@@ -144,6 +143,10 @@ def note_if_period_is_empty(db: Session, scope: DeliveryFilter) -> None:
 
 
 def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:
+    if not tenants:
+        return
+    from fencepost.store.configuration.tenants import get_tenant
+
     unknown = []
     for tenant in tenants:
         try:
@@ -195,6 +198,8 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
     next_cursor = cursors.encode(page.next, scope=fingerprint)
     references = partial(ops.deliveries.read_event_references, db, scope, page.rows)
     if options["as_json"]:
+        from fencepost.shapes.convert import delivery_json
+
         previous_cursor = cursors.encode(page.prev, scope=fingerprint)
         objects = [dict(delivery_json(row)) for row in page.rows]
         if options["with_references"]:

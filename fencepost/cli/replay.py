@@ -16,7 +16,6 @@ from fencepost.cli.terminal import (
     print_to_stderr,
 )
 from fencepost.models import Replay
-from fencepost.shapes.convert import bulk_replay_json
 from fencepost.store.sending import bulk
 
 
@@ -36,6 +35,8 @@ def list_(limit: int, *, as_json: bool) -> None:
     with open_session() as db:
         replays = ops.bulk.list_started_actions(db, Replay, limit=limit).rows
     if as_json:
+        from fencepost.shapes.convert import bulk_replay_json
+
         print_json({"data": [bulk_replay_json(each) for each in replays]})
         return
     columns = ("id", "state", "left", "sent", "delivered", "failed", "started", "reason")
@@ -69,6 +70,8 @@ def _add_state_change_command(verb: bulk.PauseResumeOrCancel, summary: str) -> N
         with open_session() as db:
             replay = ops.bulk.change_action_state(db, Replay, replay_id, verb)
         if as_json:
+            from fencepost.shapes.convert import bulk_replay_json
+
             print_json(bulk_replay_json(replay))
         else:
             click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")

@@ -26,7 +26,7 @@ MODULE_AND_HELP_BY_COMMAND: Final = {
     "worker": ("run", "Run workers that send deliveries."),
     "dashboard": ("run", "Run the dashboard and the HTTP API."),
     "units": ("run", "Install the systemd units."),
-    "publish": ("event", "Publish an event."),
+    "publish": ("publish", "Publish an event."),
     "database-url": ("database_url", "Print the database's URL, to publish from any language."),
     "source": ("source", "Relay the outbox tables of other databases."),
     "listen": ("listen", "Forward new events to a server on your own machine."),

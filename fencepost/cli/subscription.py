@@ -44,8 +44,6 @@ from fencepost.cli.waiting import (
 )
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
-from fencepost.operations.workers import require_workers_header_prefix
-from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.secrets import (
     list_public_keys,
@@ -112,7 +110,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     """
     fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
-        require_workers_header_prefix(db)
+        ops.workers.require_workers_header_prefix(db)
         try:
             added, secret = ops.subscriptions.create_subscription(
                 db,
@@ -291,6 +289,8 @@ def try_(
         result = trial.body.data.decode(errors="replace") if trial.body else trial.message
         rows.append((trial.event_id, trial.event_type, trial.outcome, result))
     if as_json:
+        from fencepost.shapes.convert import expression_trial_json
+
         data = [
             {**expression_trial_json(each), "result": row[-1]}
             for each, row in zip(trials, rows, strict=True)
@@ -323,6 +323,8 @@ def _subscription_as_json(
     db: Session, sub: Subscription, *more_warnings: str
 ) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
+    from fencepost.shapes.convert import subscription_json
+
     diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     typos = unknown_event_type_warnings(db.conn, sub.event_types).values()
     warnings = [*typos, *url_warnings(_unmasked_url(db, sub.id)), *more_warnings]
@@ -350,6 +352,8 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
         healths = ops.health.read_health_ignoring_db_errors(db, subs)
     _warn_certificate_expiry(subs)
     if as_json:
+        from fencepost.shapes.convert import subscription_json
+
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
         print_json({"data": data, "next": None, "prev": None})
         return
@@ -392,6 +396,8 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
 
     The URL is masked unless FENCEPOST_ENDPOINT_KEYS can decrypt it.
     """
+    from fencepost.shapes.convert import subscription_json
+
     with open_snapshot_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         parts = db.run_on_each_node(
@@ -592,7 +598,7 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
     """
     with open_session(require=("keys",)) as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        require_workers_header_prefix(db)
+        ops.workers.require_workers_header_prefix(db)
         event_id = ops.subscriptions.send_test_event(db, sub.id, event_type)
     if as_json:
         print_json({"id": str(event_id), "duplicate": False})

@@ -8,10 +8,10 @@ from datetime import datetime
 
 import click
 
+from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.health.account import Account
-from fencepost.operations.accounts import Shown
 from fencepost.store.lists import read_database_time
 
 _SEND_OR_DISCARD_OPTION_TYPE = click.Choice(["send", "discard"])
@@ -25,7 +25,7 @@ send_or_discard_option = click.option(
 
 def ask_to_discard_backlog(
     db: Session, count_until: Callable[[datetime], Account], choice: str | None
-) -> Shown | None:
+) -> ops.accounts.Shown | None:
     """Print how many deliveries are held, and return those that the user wants discarded."""
     now = read_database_time(db.conn)
     account = count_until(now)
@@ -37,7 +37,7 @@ def ask_to_discard_backlog(
         choice = click.prompt(
             "Send or discard", type=_SEND_OR_DISCARD_OPTION_TYPE, default="send", err=True
         )
-    return Shown(account.held, now) if choice == "discard" else None
+    return ops.accounts.Shown(account.held, now) if choice == "discard" else None
 
 
 def print_resumed_message(name: str, *, has_discarded: bool) -> None:

@@ -21,9 +21,7 @@ from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
 from fencepost.operations.context import OperationContext
-from fencepost.operations.sources import explain_refused_event
 from fencepost.store.fleet import Node
-from fencepost.store.health.incidents import find_incident
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import (
     RefsAndIdempotencyKey,
@@ -51,6 +49,8 @@ def switch_to_event_node(ctx: OperationContext, id_: UUID) -> UUID:
     try:
         get_event(ctx.conn, id_)
     except NotFoundError as error:
+        from fencepost.operations.sources import explain_refused_event
+
         why = explain_refused_event(ctx, str(id_))
         message = f"{error} {why}" if why else str(error)
         raise NotFoundError(message) from None
@@ -94,6 +94,8 @@ def fill_derived_filter_fields(ctx: OperationContext, scope: DeliveryFilter) -> 
     )
     scope = replace(scope, is_bound=ctx.caller.tenant is not None, as_sent=as_sent)
     if (id_ := scope.incident) and ctx.nodes_to_query():
+        from fencepost.store.health.incidents import find_incident
+
         found = ctx.run_on_each_node(lambda conn: find_incident(conn, id_))
         scope = replace(scope, incident_span=next((each.span for each in found if each), None))
     if (text := scope.q) is None:

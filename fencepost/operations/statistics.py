@@ -156,8 +156,6 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     endpoints.read_failure_streaks: partial(
         merge_node_mappings, endpoints.FailureStreak.merge_from_nodes
     ),
-    diagnoses.diagnose_subscriptions: diagnoses.merge_diagnoses,
-    diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,
     diagnoses.survey_subscription_health: diagnoses.merge_health_surveys,
     event_types.list_catalogue_entries: event_types.merge_node_catalogues,
     failing_types.sample_types: TypeSample.merge_from_nodes,

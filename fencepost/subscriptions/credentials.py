@@ -9,14 +9,8 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlsplit
-
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
 from fencepost.deliveries.masking import credentials_in_request
 from fencepost.errors import InvalidInputError
@@ -26,6 +20,10 @@ from fencepost.subscriptions.urls import check_url_rejecting_masked
 from fencepost.text import check_single_line_text, mask_url
 from fencepost.trust import tls_context_without_cas
 from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+    from cryptography.x509 import Certificate
 
 CREDENTIAL_MASK: Final = "••••"
 """Shown instead of a secret value. It is not a valid value, so it cannot be saved by mistake."""
@@ -116,17 +114,18 @@ class ClientCertificate:
     @property
     def subject(self) -> str:
         """The distinguished name, such as ``CN=fencepost``."""
-        return self._leaf_certificate.subject.rfc4514_string()
+        return self._chain[0].subject.rfc4514_string()
 
     @property
     def expires_at(self) -> datetime:
         """When the certificate or one of its intermediates expires."""
-        chain = x509.load_pem_x509_certificates(self.certificate.encode())
-        return min(one.not_valid_after_utc for one in chain)
+        return min(one.not_valid_after_utc for one in self._chain)
 
     @property
-    def _leaf_certificate(self) -> x509.Certificate:
-        return x509.load_pem_x509_certificate(self.certificate.encode())
+    def _chain(self) -> list[Certificate]:
+        from cryptography import x509
+
+        return x509.load_pem_x509_certificates(self.certificate.encode())
 
 
 def check_token_origin(masked_url: str, rules: EndpointEgressRules) -> None:
@@ -200,6 +199,9 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
     """Validate a subscription's ``client_certificate``. The key may be in the certificate's PEM."""
     if value is None:
         return None
+    from cryptography import x509
+    from cryptography.hazmat.primitives import serialization
+
     fields = _reject_unknown_fields("client_certificate", value, ("certificate", "key"))
     texts = [fields.get("certificate", ""), fields.get("key") or fields.get("certificate", "")]
     if not all(isinstance(text, str) and len(text) <= MAX_PEM_LENGTH for text in texts):
@@ -233,6 +235,10 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
 
 
 def _parse_private_key(pem: bytes) -> PrivateKeyTypes:
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import rsa
+
     try:
         key = serialization.load_pem_private_key(pem, None)
     except TypeError:

@@ -14,9 +14,6 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, fields, replace
 from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeGuard, get_type_hints
 
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
-
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_event_type_globs
 from fencepost.subscriptions import signing, templates
@@ -278,6 +275,9 @@ class CaCertificatesType(OptionType):
         if isinstance(value, str) and "PRIVATE KEY" in value:
             raise InvalidInputError(name, f"{name} has a private key; give only the certificate")
         if isinstance(value, str) and len(value) <= MAX_PEM_LENGTH:
+            from cryptography import x509
+            from cryptography.hazmat.primitives.serialization import Encoding
+
             with suppress(ValueError, x509.InvalidVersion):
                 certificates = x509.load_pem_x509_certificates(value.encode("ascii", "ignore"))
                 return (

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult, unquote, urlsplit
-
-import idna
-from urllib3.util import Url, parse_url
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import (
@@ -18,6 +15,9 @@ from fencepost.subscriptions.egress import (
     reason_ip_blocked,
 )
 from fencepost.text import bracket_if_ipv6, mask_url_path
+
+if TYPE_CHECKING:
+    from urllib3.util import Url
 
 MAX_URL_CHARACTERS: Final = 2048
 
@@ -135,7 +135,7 @@ def url_warnings(url: str | None) -> list[str]:
 
 def parse_url_allowing_any_host(text: str) -> ValidatedUrl:
     """Parse an http or https URL that a developer gave for their own server. Any host will do."""
-    parsed = parse_url(text)
+    parsed = _parse_with_urllib3(text)
     scheme = parsed.scheme or "http"
     host = (parsed.host or "").strip("[]")
     return _build_validated_url(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
@@ -181,6 +181,8 @@ def _check_url_characters(text: str) -> None:
 
 
 def _non_ascii_error_message(text: str) -> str:
+    import idna
+
     try:
         host = urlsplit(text).hostname or ""
         if not host.isascii():
@@ -190,10 +192,16 @@ def _non_ascii_error_message(text: str) -> str:
     return "percent-encode non-ASCII characters"
 
 
+def _parse_with_urllib3(text: str) -> Url:
+    from urllib3.util import parse_url
+
+    return parse_url(text)
+
+
 def _parse_with_both_parsers(text: str) -> tuple[SplitResult, Url]:
     try:
         split = urlsplit(text)
-        parsed = parse_url(text)
+        parsed = _parse_with_urllib3(text)
     except ValueError:  # urllib3's LocationParseError is a ValueError too
         raise _invalid_url_error("this is not a URL such as https://example.com/webhooks") from None
     if not split.netloc:

@@ -1,4 +1,4 @@
-"""Each long-running process imports only what it uses, which decides most of its memory."""
+"""Each process imports only what it uses, which decides its memory and how soon it starts."""
 
 from __future__ import annotations
 
@@ -20,6 +20,16 @@ from support.waiting import eventually
 NEVER = {"alembic", "boto3", "mako", "requests", "rich"}
 OF_PAGES = {"click", "flask", "jinja2", "sqlalchemy", "werkzeug", "yaml"}
 OF_WORK = {"cryptography", "psycopg"}
+OF_OTHER_COMMANDS = {
+    "argon2",
+    "cryptography.x509",
+    "fencepost.operations.bulk",
+    "fencepost.operations.statistics",
+    "fencepost.shapes",
+    "fencepost.store.fleet.moves",
+    "fencepost.store.relay",
+    "urllib3",
+}
 
 # Runs a module. Its process, and each one forked from it, lists its imports as it exits.
 LISTING = """
@@ -62,6 +72,20 @@ def test_dashboard_has_one_serving_process_and_a_master_without_flask(environ, d
     assert found.pop(master.pid) & (NEVER | OF_PAGES | OF_WORK) == set()
     (serving,) = found.values()
     assert serving & {*NEVER, "flask"} == {"flask"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["delivery list", "subscription list", "publish a.b --data {}"])
+def test_a_common_command_imports_nothing_large_that_it_does_not_use(
+    environ, db_url, records, tmp_path, command
+):
+    records.subscription()
+    code = LISTING.format(folder=tmp_path, module="fencepost")
+    subprocess.run(
+        [sys.executable, "-P", "-c", code, *command.split()], env=environ(db_url), check=True
+    )
+    (found,) = imports(tmp_path).values()
+    assert found & (NEVER | OF_PAGES | OF_OTHER_COMMANDS) == {"click"}
 
 
 def test_expression_evaluator_does_not_import_cels_cli_packages():

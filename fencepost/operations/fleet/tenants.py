@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -10,12 +9,10 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost.errors import NodeUnreachableError, NotFoundError
-from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Tenant
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration import tenants
 from fencepost.store.each_node import latest_time
-from fencepost.store.fleet import read_tenant_home_nodes
 
 
 def require_erasure_scans_done(ctx: OperationContext, id_: str) -> None:
@@ -43,16 +40,3 @@ def with_erasure_on_nodes(ctx: OperationContext, tenant: Tenant) -> Tenant:
         times = [each.erased_at for each in ctx.run_on_each_node(read_tenant_on_node, nodes)]
     is_done = all(times) and len(times) == len(nodes)
     return replace(tenant, erased_at=latest_time(times) if is_done else None)
-
-
-def find_unreachable_tenants(
-    ctx: OperationContext, ids: Collection[str | None]
-) -> Mapping[str | None, str]:
-    """Map each of these tenants whose home node is unreachable to that node's name."""
-    if not ctx.unreachable_node_names or not ctx.may_see_node_names:
-        return {}
-    tenant_ids = [id_ for id_ in ids if id_ and id_ != TENANT_WILDCARD]
-    homes = dict.fromkeys(tenant_ids, ctx.fleet.owner.name) | read_tenant_home_nodes(
-        ctx.conn, tenant_ids
-    )
-    return {id_: name for id_, name in homes.items() if name in ctx.unreachable_node_names}
