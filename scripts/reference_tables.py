@@ -18,7 +18,7 @@ from markdown_tables import table
 from fencepost import events, models, ndjson, shapes, text
 from fencepost.access import accounts
 from fencepost.catalogue import entries, importing, json_schemas, schema_checker, schema_repairs
-from fencepost.cli import event as event_commands
+from fencepost.cli import publish as publish_command
 from fencepost.cli.root import cli
 from fencepost.client import Fencepost
 from fencepost.dashboard.api import errors, requests
@@ -318,7 +318,7 @@ def limits() -> str:
             "File of `apply`": _size(reading.MAX_CONFIG_FILE_BYTES),
             "File of `import csv`": _size(csv.MAX_FILE_BYTES),
             "Characters in a cell that it reads": csv.MAX_CELL_LENGTH,
-            "Lines of `publish --ndjson`, within the size of a batch": event_commands._MAX_NDJSON_LINES,
+            "Lines of `publish --ndjson`, within the size of a batch": publish_command._MAX_NDJSON_LINES,
         },
         "Dashboard": {
             "Rows in a CSV export": lists.MAX_EXPORT_ROWS,

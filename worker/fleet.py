@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from contextlib import closing, suppress
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store import fleet
 from fencepost.store.connections import connect, translate_database_errors
 from fencepost.store.fleet import edits, missed, moves
+from fencepost.store.fleet.asking import ask_each_node, node_deadline
 from fencepost.store.sending.holds import exchange_holds, list_holds, merge_holds, save_hold
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -39,24 +39,14 @@ def fetch_holds(conn: Connection[Any], *, url: str, schema: str) -> None:
     if not peers:
         return
     standing = list_holds(conn)
-    answers: dict[str, list[Hold]] = {}
 
-    def ask(node: fleet.Node) -> None:
-        name = "fencepost worker holds"
-        with (
-            suppress(FencepostError, psycopg.Error),
-            connect(node.url(url), role="worker", schema=schema, name=name) as peer,
-        ):
-            answers[node.name] = list_holds(peer, [hold.id for hold in standing])
+    def ask(node: fleet.Node) -> list[Hold]:
+        peer = connect(node.url(url), role="worker", schema=schema, name="fencepost worker holds")
+        with peer, node_deadline(peer):
+            return list_holds(peer, [hold.id for hold in standing])
 
-    deadline = time.monotonic() + HOLD_FETCH_SECONDS
-    threads = [threading.Thread(target=ask, args=(node,), daemon=True) for node in peers]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(0, deadline - time.monotonic()))
-    in_time = answers.copy()
-    if silent := [node.name for node in peers if node.name not in in_time]:
+    in_time, silent = ask_each_node(peers, ask, seconds=HOLD_FETCH_SECONDS)
+    if silent:
         log.warning("holds.unknown nodes=%s", ",".join(silent))
     # One transaction, so that no worker sees a release without the hold that replaced it.
     with conn.transaction():

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import random
-import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
@@ -28,6 +26,7 @@ from fencepost.store.connections import (
     force_index_scans,
     is_database_outage,
 )
+from fencepost.store.deadlines import abort_connection
 from fencepost.worker.slots import ConnectionSlots
 
 log = logging.getLogger(__name__)
@@ -261,11 +260,10 @@ class ReconnectingDbConnection:
 
     def abort_use_by(self, thread: threading.Thread) -> None:
         """Shut down the connection on which a thread is stuck, so that its slot becomes free."""
-        with self._connection_returned, suppress(OSError, psycopg.Error):
+        with self._connection_returned:
             for conn, borrower in self._borrowers.copy().items():
                 if borrower is thread:
-                    with socket.socket(fileno=os.dup(conn.fileno())) as duplicate:
-                        duplicate.shutdown(socket.SHUT_RDWR)
+                    abort_connection(conn)
 
     def close(self, *, keep: int = 0) -> None:
         """Close all but ``keep`` idle connections. A later use reconnects."""

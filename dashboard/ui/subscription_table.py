@@ -20,6 +20,7 @@ from fencepost.dashboard.ui.periods import StatisticsPageParams
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED
+from fencepost.operations.fleet.health import find_unreachable_tenants
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
@@ -226,7 +227,7 @@ def read_table_rows(
         SubscriptionRow.created_at,
     ).where(equals_any_id(SubscriptionRow.id, ids))
     row_by_id = {row.id: row for row in db.session.execute(query)}
-    away = ops.tenants.find_unreachable_tenants(ctx, {row.tenant for row in row_by_id.values()})
+    away = find_unreachable_tenants(ctx, {row.tenant for row in row_by_id.values()})
     diagnoses = survey.found if survey else {}
     healths = {
         id_: diagnoses[id_]

@@ -16,8 +16,7 @@ from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions, 
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Subscription, Tenant
 from fencepost.operations.context import OperationContext
-from fencepost.operations.statistics import QueryBatch
-from fencepost.operations.tenants import find_unreachable_tenants
+from fencepost.operations.fleet.health import find_unreachable_tenants
 from fencepost.store.health import diagnoses
 
 
@@ -31,11 +30,11 @@ def read_subscription_health(
     """Return the health of subscriptions. With ``tenant``, query only that tenant's nodes."""
     if not ids:
         return {}
-    diagnosis_by_id = dict(
-        QueryBatch(ctx, tenant).add_query(
-            diagnoses.diagnose_subscriptions, ids, may_wait=may_wait
-        )()
+    parts = ctx.run_on_each_node(
+        lambda conn: diagnoses.diagnose_subscriptions(conn, ids, may_wait=may_wait),
+        ctx.nodes_to_query(tenant),
     )
+    diagnosis_by_id = dict(diagnoses.merge_diagnoses(parts))
     missing = [id_ for id_ in ids if id_ not in diagnosis_by_id]
     if missing and ctx.fleet:  # new subscriptions may not have replicated to their node yet
         diagnosis_by_id |= diagnoses.diagnose_subscriptions(ctx.conn, missing)
@@ -66,9 +65,11 @@ def read_tenant_health(
     """Return each tenant's health, leaving out the tenants whose health cannot be read."""
     ids = [each.id for each in tenants]
     with suppress(DatabaseUnavailableError, OperationalError):
-        diagnosis_by_id = QueryBatch(ctx, _tenant_if_only_one(ids)).add_query(
-            diagnoses.read_diagnoses_of_tenants, ids
-        )()
+        parts = ctx.run_on_each_node(
+            lambda conn: diagnoses.read_diagnoses_of_tenants(conn, ids),
+            ctx.nodes_to_query(_tenant_if_only_one(ids)),
+        )
+        diagnosis_by_id = diagnoses.merge_diagnoses(parts)
         unreachable_tenants = _tenants_presumed_unreachable(ctx, ids)
         readable_tenants = [
             each for each in tenants if each.id not in unreachable_tenants or each.paused_reason
@@ -81,10 +82,10 @@ def find_unhealthy_subscriptions(
     ctx: OperationContext, tenant: str | None = None, sub: UUID | None = None
 ) -> UnhealthySubscriptions:
     """Find the unhealthy subscriptions on all nodes: all, a tenant's, or just ``sub``."""
-    return omit_paused_and_removed(
-        ctx,
-        QueryBatch(ctx).add_query(diagnoses.survey_subscription_health, tenant=tenant, sub=sub)(),
+    parts = ctx.run_on_each_node(
+        lambda conn: diagnoses.survey_subscription_health(conn, tenant=tenant, sub=sub)
     )
+    return omit_paused_and_removed(ctx, diagnoses.merge_health_surveys(parts))
 
 
 def omit_paused_and_removed(

@@ -12,6 +12,8 @@ from time import monotonic
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+import urllib3.util  # noqa: F401 - or check_url would import it while we send
+
 from fencepost.deliveries.customer_wording import (
     CLIENT_CERT_REJECTED_MESSAGE,
     REQUEST_PARTLY_READ_MESSAGE,

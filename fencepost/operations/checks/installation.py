@@ -30,9 +30,9 @@ from fencepost.operations.checks.settings import (
 from fencepost.operations.checks.sources import check_sources
 from fencepost.operations.connections import (
     open_cli_connection,
-    open_fleet_connections,
     settings_for_node,
 )
+from fencepost.operations.fleet.nodes import open_fleet_connections
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.fleet import Fleet, Node, read_fleet

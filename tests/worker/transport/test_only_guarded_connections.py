@@ -20,7 +20,6 @@ GUARDED = "worker/transport/"
 """This package connects to users' endpoints, through the resolver that checks addresses."""
 OTHERS = {
     "dashboard/__main__.py": "closes its clients' connections",
-    "dashboard/db/pools.py": "cuts its connections to a node that does not answer",
     "dashboard/security.py": "gives up on a client that keeps silent",
     "dashboard/server/fast_path.py": "answers its clients",
     "dashboard/views/live.py": "notices that a client has left",
@@ -38,12 +37,11 @@ OTHERS = {
     "fencepost/child_processes.py": "talks to its child or parent process",
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
+    "fencepost/store/deadlines.py": "cuts a connection to a database that does not answer",
     "fencepost/store/publishing/schema_cache.py": "checks in a thread of a producer's own loop",
     "fencepost/systemd.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
-    "worker/loop.py": "cuts the database connection of a thread that is stuck",
     "worker/metrics.py": "listens for probes",
-    "worker/relay/link.py": "cuts its connection to a database that does not answer",
     "worker/smtp.py": "sends to the operator's mail server",
 }
 
