@@ -561,11 +561,6 @@ class ApiToken:
     created_by: str | None = None  # None for a token created by version 0.3 or older
 
 
-def is_heartbeat_recent(age_seconds: float) -> bool:
-    """Return whether a worker that has not shut down still counts as running."""
-    return age_seconds < WORKER_HEARTBEAT_TIMEOUT.total_seconds()
-
-
 @dataclass(frozen=True, slots=True)
 class Worker:
     """A worker's last report and current leases. Reported fields are None if it has no report."""
@@ -587,6 +582,13 @@ class Worker:
     overdue: int  # leases that have expired, but whose deliveries are not yet taken back
     fenced_last_hour: int
     fenced_last_day: int
+    health: str  # alive, late, silent or stopped
+    fleet_node: str | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it still sends heartbeats."""
+        return self.health in {"alive", "late"}
 
 
 @dataclass(frozen=True, slots=True)

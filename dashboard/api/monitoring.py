@@ -21,7 +21,6 @@ from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import (
     SLOW_QUERY_TIMEOUT,
-    current_request_connection,
     request_transaction,
 )
 from fencepost.dashboard.db.pools import current_fleet
@@ -30,11 +29,11 @@ from fencepost.dashboard.ui import revealing
 from fencepost.dashboard.ui.periods import choose_chart_step_size, first_chart_step_start
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
+from fencepost.operations.status import read_status
 from fencepost.shapes import convert
 from fencepost.stats.figures import TimeSeries
 from fencepost.store.each_node import EachNodeReader, sequential_node_reader
 from fencepost.store.health import alerts
-from fencepost.store.lists import read_database_time
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import figures
 
@@ -98,14 +97,11 @@ def _requested_tenant(query: DeliveryFilter) -> str | None:
 @requires_role("viewer")
 def list_workers() -> shapes.Workers:
     """List workers seen in the last few days and the latest fenced writes."""
-    listing = ops.workers.read_workers(ctx, read_database_time(current_request_connection()))
     return {
-        "data": [
-            convert.worker_json(row, health=health, node=node) for row, health, node in listing.rows
-        ],
+        "data": [convert.worker_json(each) for each in read_status(ctx, "workers").workers],
         "fenced": [
             {"delivery_id": str(each.delivery_id), **convert.fenced_write_json(each)}
-            for each in listing.fenced
+            for each in ops.workers.list_newest_fenced_writes(ctx)
         ],
     }
 

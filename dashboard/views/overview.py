@@ -45,19 +45,20 @@ from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus, Incident
+from fencepost.health.status import InstallationStatus
 from fencepost.health.verdict import Verdict
 from fencepost.models import MissingEncryptionKeyBacklog, Worker
-from fencepost.operations.workers import WorkerWithHealth
+from fencepost.operations.status import Part, read_status
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
     DeliveryMetrics,
     TimeWindow,
 )
+from fencepost.store.each_node import latest_time
 from fencepost.store.health.alerts import read_open_alerts
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics.backlog import (
@@ -66,14 +67,14 @@ from fencepost.store.statistics.backlog import (
     count_fenced_writes,
     read_backlog,
 )
-from fencepost.store.statistics.endpoints import read_hosts, read_routes, tenants_of_subscriptions
+from fencepost.store.statistics.endpoints import read_hosts, tenants_of_subscriptions
 from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
     read_rollup_checksum,
 )
-from fencepost.store.statistics.trends import list_overdue_deliveries, read_oldest_outbox_event
+from fencepost.store.statistics.trends import list_overdue_deliveries
 
 blueprint = Blueprint("overview", __name__)
 
@@ -123,7 +124,7 @@ def longest_waiting() -> Response:
     reads = ops.statistics.QueryBatch(ctx, period.effective_tenant)
     sub = period.sub
     tenant = period.effective_tenant
-    outbox = None if sub or tenant else reads.add_query(read_oldest_outbox_event)
+    outbox = None if sub or tenant else read_status(ctx, "oldest_event").oldest_event
     backlog = reads.add_query(read_backlog, sub, tenant=tenant, counts_dead=False)
     rows = reads.add_query(
         list_overdue_deliveries,
@@ -142,7 +143,7 @@ def longest_waiting() -> Response:
         rows=rows[:_MAX_OVERDUE_DELIVERY_ROWS],
         is_cut=len(rows) > _MAX_OVERDUE_DELIVERY_ROWS,
         names=subscription_names_by_id(subscription_ids),
-        outbox=outbox and outbox(),
+        outbox=outbox,
         standing=backlog(),
     )
 
@@ -194,7 +195,7 @@ def refresh_tables() -> Response:
     """Refresh the tables of workers and subscriptions."""
     period = read_period()
     context = _tables_context(period)
-    rows = [(row.worker_id, row.leases, health) for row, health, _ in context["workers"].rows]
+    rows = [(row.worker_id, row.leases, row.health) for row in context["workers"].rows]
     checksum = ops.statistics.query_nodes_and_merge(
         ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
     )
@@ -273,7 +274,9 @@ def _tables_context(
         )
 
     return {
-        "workers": read_worker_summary(g.now) if overview is None else overview.workers,
+        "workers": overview.workers
+        if overview
+        else _summarize_workers(read_status(ctx, "workers")),
         "read_table": subscription_table,
         "read_retries": retries_by_subscription,
     }
@@ -291,7 +294,7 @@ def _intervals_since_epoch(length: timedelta) -> int:
 class WorkerSummary:
     """The workers that should be running, each with its health."""
 
-    rows: Sequence[WorkerWithHealth]
+    rows: Sequence[Worker]
     last_beat: datetime | None  # the most recent heartbeat of any worker
     unserved: Sequence[str] = ()  # the nodes of a fleet that have no running worker
 
@@ -299,11 +302,6 @@ class WorkerSummary:
     def alive_or_late_count(self) -> int:
         """The number of workers that are alive or late."""
         return sum(each.is_running for each in self.rows)
-
-    @property
-    def healthy_count(self) -> int:
-        """The number of alive or late workers that report no trouble."""
-        return self.alive_or_late_count - sum(map(len, self.unable_to_deliver_by_reason.values()))
 
     @property
     def on_time_heartbeat_count(self) -> int:
@@ -315,12 +313,12 @@ class WorkerSummary:
         """Running workers that cannot deliver, grouped by reason."""
         by_reason: defaultdict[str, list[Worker]] = defaultdict(list)
         for each in self.rows:
-            if each.trouble:
-                by_reason[each.trouble].append(each.row)
+            if each.is_running and each.trouble:
+                by_reason[each.trouble].append(each)
         return by_reason
 
     @property
-    def with_overdue_heartbeat(self) -> Sequence[WorkerWithHealth]:
+    def with_overdue_heartbeat(self) -> Sequence[Worker]:
         """The workers that are late or silent."""
         return [each for each in self.rows if each.health != "alive"]
 
@@ -416,7 +414,7 @@ class Overview:
             sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
             self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
-            [(worker.worker_id, health) for worker, health, _ in self.workers.rows],
+            [(worker.worker_id, worker.health) for worker in self.workers.rows],
             self.verdict.headline, self.verdict.obstacles, self.verdict.types, self.names,
             self.verdict.host_outages, self.unhealthy[:_MAX_UNHEALTHY_NAMES_SHOWN],
             len(self.unhealthy),
@@ -438,9 +436,6 @@ def read_overview(
     missing_keys = tuple if is_filtered else reads.add_query(read_missing_encryption_keys)
     refused = tuple if is_filtered else reads.add_query(read_refused_row_groups)
     alerts = tuple if is_bound else all_node_reads.add_query(read_open_alerts)
-    sources = tuple if is_bound else all_node_reads.add_query(list_sources)
-    routes = reads.add_query(read_routes)
-    outbox = None if is_filtered else reads.add_query(read_oldest_outbox_event)
     types = reads.add_query(sample_types, sub, tenant=tenant)
     before: Callable[[], DeliveryMetrics] = DeliveryMetrics
     if period.vs:
@@ -473,8 +468,8 @@ def read_overview(
     unhealthy = ops.health.omit_paused_and_removed(ctx, survey())
     counts = count_subscriptions(tenant, unhealthy, sub)
     standing = backlog()
-    workers = read_worker_summary(now)
-    oldest_event = outbox() if outbox else None
+    unfiltered: list[Part] = [] if is_filtered else ["oldest_event"]
+    status = read_status(ctx, "workers", "holds", "routes", "sources", *unfiltered, tenant=tenant)
     verdict = Verdict(
         now=now,
         total=counts.total,
@@ -491,14 +486,9 @@ def read_overview(
         is_filtered=is_filtered,
         is_partial=bool(fleet.sorted_omitted_node_names()),
         lacks_key=bool(missing_keys()),
-        running_workers=None if is_bound else workers.alive_or_late_count,
-        able_workers=None if is_bound else workers.healthy_count,
+        is_bound=is_bound,
         unreachable=() if is_bound else fleet.sorted_omitted_node_names(),
-        unserved=workers.unserved,
-        holds=ops.holds.list_standing_holds(ctx),
-        routes=routes(),
-        sources=sources(),
-        outbox_head=(oldest_event.event_id, oldest_event.created_at) if oldest_event else None,
+        status=status,
     )
     of_hosts = {id_ for ids in verdict.host_outages.values() for id_ in ids}
     others = [(id_, each) for id_, each in verdict.customers.items() if id_ not in of_hosts]
@@ -516,7 +506,7 @@ def read_overview(
             {each.subscription_ids[0] for each in verdict.types}, with_tenants=not tenant
         ),
         fenced=fenced(),
-        workers=workers,
+        workers=_summarize_workers(status),
         census=counts,
         keyless=missing_keys(),
         refused=refused(),
@@ -564,15 +554,10 @@ def has_no_deliveries() -> bool:
     )
 
 
-def read_worker_summary(now: datetime) -> WorkerSummary:
-    """Load the workers that should be running. A bound user sees none."""
-    if g.actor.tenant is not None:
-        return WorkerSummary((), None)
-    report = ops.workers.read_workers(ctx, now, with_fenced=False)
-    rows = [each for each in report.rows if _is_expected_to_run(each, now)]
-    beats = [each.row.beat_at for each in report.rows if each.row.beat_at]
-    unserved = [name for name in report.unserved if name]
-    return WorkerSummary(rows, max(beats, default=None), unserved)
+def _summarize_workers(status: InstallationStatus) -> WorkerSummary:
+    rows = [each for each in status.workers if _is_expected_to_run(each)]
+    last_beat = latest_time(each.beat_at for each in status.workers)
+    return WorkerSummary(rows, last_beat, status.unserved)
 
 
 def count_subscriptions(
@@ -623,10 +608,9 @@ def count_subscriptions(
     )
 
 
-def _is_expected_to_run(worker: WorkerWithHealth, now: datetime) -> bool:
-    row = worker.row
-    is_gone = row.beat_at is None or now - row.beat_at > _HIDE_SILENT_WORKER_AFTER
-    return worker.health != "stopped" and (row.leases > 0 or not is_gone)
+def _is_expected_to_run(worker: Worker) -> bool:
+    is_gone = worker.beat_at is None or g.now - worker.beat_at > _HIDE_SILENT_WORKER_AFTER
+    return worker.health != "stopped" and (worker.leases > 0 or not is_gone)
 
 
 # Alerts

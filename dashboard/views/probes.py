@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, Literal, TypedDict
+from typing import Any, Final, Literal, TypedDict
 
 from flask import Blueprint, Response, g
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
@@ -28,14 +28,14 @@ from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
 from fencepost.health.routes import RouteName
+from fencepost.operations.fleet.nodes import read_health_of_nodes
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, MAX_READ_AGE_SECONDS, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
-from fencepost.store.fleet import Node, nodes
+from fencepost.store.fleet import Node
 from fencepost.store.health import diagnoses, notices
-from fencepost.store.health.routes import list_failing_routes
+from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history.retention import read_retention_lag
 from fencepost.store.installation import checks
-from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import backlog, dead_groups, endpoints
@@ -157,8 +157,6 @@ class _NodeScrapeResult:
     node: Node | None
     metrics: Sequence[Metric]
     lately: DeliveryMetrics
-    status: nodes.SelfReportedNodeStatus | None
-    slots: dict[str, nodes.ReplicationSlot]
     survey: rules.UnhealthySubscriptions
 
 
@@ -171,24 +169,21 @@ def _read_node_metrics() -> _NodeScrapeResult:
         CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
         for name, description in COUNTER_HELP_TEXTS.items()
     ]
-    node_metrics += _backlog_and_worker_gauges()
-    node_metrics += _outage_gauges()
-    node_metrics += _source_gauges()
+    status = DatabaseStatus(conn)
+    node_metrics += _backlog_and_worker_gauges(status)
+    node_metrics += _outage_gauges(status)
+    node_metrics += _source_gauges(status)
     recent_figures = read_counters_and_histograms(
         conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now)
     )
     survey = diagnoses.survey_subscription_health(conn)
-    if node is None:
-        return _NodeScrapeResult(None, node_metrics, recent_figures, None, {}, survey)
-    for metric in node_metrics:
-        metric.samples = [
-            each._replace(labels=each.labels | {NODE_PROMETHEUS_LABEL: node.name})
-            for each in metric.samples
-        ]
-    slots = nodes.read_replication_slots(conn, current_fleet()) if node.is_owner else {}
-    return _NodeScrapeResult(
-        node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey
-    )
+    if node:
+        for metric in node_metrics:
+            metric.samples = [
+                each._replace(labels=each.labels | {NODE_PROMETHEUS_LABEL: node.name})
+                for each in metric.samples
+            ]
+    return _NodeScrapeResult(node, node_metrics, recent_figures, survey)
 
 
 def _merge_node_samples(families: Sequence[Metric]) -> Metric:
@@ -197,48 +192,41 @@ def _merge_node_samples(families: Sequence[Metric]) -> Metric:
 
 
 def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[Metric]:
-    statuses = {each.node.name: each.status for each in scrapes if each.node and each.status}
-    slots = {name: slot for each in scrapes for name, slot in each.slots.items()}
+    nodes = read_health_of_nodes(ctx)
+    scraped = {each.node for each in scrapes}
+    statuses = {each.node.name: each.status for each in nodes if each.status}
+    slots = {each.node.name: each.slot for each in nodes if each.slot}
     values: dict[str, dict[str, float | None]] = {
-        "node_up": {node.name: node.name in statuses for node in current_fleet()},
+        "node_up": {node.name: node in scraped for node in current_fleet()},
         "node_copy_age_seconds": {name: each.mark_age for name, each in statuses.items()},
         "node_slot_wal_bytes": {name: each.wal_bytes for name, each in slots.items()},
         "node_slot_lost": {name: each.is_lost for name, each in slots.items()},
     }
     for name, description in NODE_GAUGE_HELP_TEXTS.items():
-        family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[NODE_PROMETHEUS_LABEL])
-        for node, value in values[name].items():
-            if value is not None:
-                family.add_metric([node], value)
-        yield family
+        yield _make_labelled_gauge(name, description, NODE_PROMETHEUS_LABEL, values[name])
 
 
-def _outage_gauges() -> Iterator[Metric]:
-    conn = current_request_connection()
-    counts = endpoints.count_outages(conn)
-    yield _make_gauge(
-        "endpoints_down", "Endpoints that are down and get only probes.", counts.down_endpoints
-    )
-    yield _make_gauge("holds", "Holds on sending that have not been released.", counts.holds)
-    age = g.now - (counts.held_since or g.now)
-    yield _make_gauge("oldest_hold_seconds", "Age of the oldest hold.", age.total_seconds())
-    failing = {each.name for each in list_failing_routes(conn)}
-    family = GaugeMetricFamily(
-        "fencepost_route_failing",
+def _outage_gauges(status: DatabaseStatus) -> Iterator[Metric]:
+    down = endpoints.count_down_endpoints(status.conn)
+    yield _make_gauge("endpoints_down", "Endpoints that are down and get only probes.", down)
+    yield _make_gauge("holds", "Holds on sending that have not been released.", len(status.holds))
+    age = max((status.age_of(each.started_at) for each in status.holds), default=0)
+    yield _make_gauge("oldest_hold_seconds", "Age of the oldest hold.", age)
+    failing = {each.name for each in status.routes if each.failing_since}
+    yield _make_labelled_gauge(
+        "route_failing",
         "1 if nearly all hosts fail on this route of ours, otherwise 0.",
-        labels=["route"],
+        "route",
+        {name: name in failing for name in RouteName},
     )
-    for name in RouteName:
-        family.add_metric([name], name in failing)
-    yield family
 
 
-def _source_gauges() -> Iterator[Metric]:
+def _source_gauges(status: DatabaseStatus) -> Iterator[Metric]:
     families = {
         name: GaugeMetricFamily(f"fencepost_{name}", description, labels=["source"])
         for name, description in SOURCE_GAUGE_HELP_TEXTS.items()
     }
-    for source in list_sources(current_request_connection()):
+    for source in status.sources:
         values = {
             "source_up": source.is_up,
             "source_paused": source.state is SourceState.PAUSED,
@@ -257,18 +245,25 @@ def _make_gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
     return GaugeMetricFamily(f"fencepost_{name}", description, value=max(0.0, value))
 
 
-def _backlog_and_worker_gauges() -> Iterator[Metric]:
-    conn = current_request_connection()
-    now = g.now
+def _make_labelled_gauge(
+    name: str, description: str, label: str, values: Mapping[Any, float | None]
+) -> GaugeMetricFamily:
+    family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[label])
+    for key, value in values.items():
+        if value is not None:
+            family.add_metric([str(key)], value)
+    return family
+
+
+def _backlog_and_worker_gauges(status: DatabaseStatus) -> Iterator[Metric]:
+    conn = status.conn
     counts = backlog.count_or_estimate_backlog(conn)
-    states = GaugeMetricFamily(
-        "fencepost_deliveries",
+    yield _make_labelled_gauge(
+        "deliveries",
         f"Deliveries by phase, estimated above {backlog.MAX_EXACT_BACKLOG_SIZE:,}.",
-        labels=["doing"],
+        "doing",
+        {phase: getattr(counts, phase) for phase in backlog.BACKLOG_COUNT_FIELDS},
     )
-    for phase in backlog.BACKLOG_COUNT_FIELDS:
-        states.add_metric([phase], getattr(counts, phase))
-    yield states
     yield _make_gauge(
         "outbox_events",
         f"Events that await fan-out, counted up to {backlog.MAX_EXACT_BACKLOG_SIZE:,}.",
@@ -277,20 +272,19 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     yield _make_gauge(
         "dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead_letters()
     )
-    waited = timedelta() if counts.oldest_due_at is None else now - counts.oldest_due_at
     yield _make_gauge(
         "oldest_due_seconds", "How long the oldest due delivery has waited.",
-        waited.total_seconds(),
+        status.age_of(counts.oldest_due_at),
     )  # fmt: skip
     yield _make_gauge(
         "outbox_oldest_seconds", "How long the oldest event has waited for fan-out.",
-        checks.oldest_outbox_event_age(conn) or 0.0,
+        status.oldest_event_age,
     )  # fmt: skip
     yield _make_gauge(
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
         sum(each.count for each in read_missing_encryption_keys(conn)),
     )  # fmt: skip
-    alive = checks.list_alive_workers(conn)
+    alive = status.running_workers
     yield _make_gauge("workers", "Workers with a recent heartbeat.", len(alive))
     yield _make_gauge(
         "clock_skew_seconds", "The largest difference between a worker's clock and the database's.",
@@ -301,8 +295,8 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
         "Age of the oldest open transaction, which keeps dead rows from being vacuumed.",
         checks.oldest_transaction_age(conn),
     )
-    age = now - read_rolled_up_until(conn)
-    yield _make_gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
+    age = status.age_of(read_rolled_up_until(conn))
+    yield _make_gauge("figures_behind_seconds", "Age of the totals.", age)
     yield _make_gauge(
         "retention_behind_seconds",
         "How far the deletion of old events is behind. Up to an hour is normal.",
@@ -318,12 +312,7 @@ def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterato
     healths[incidents.HealthStatus.PAUSED] = totals.paused + totals.tenant_paused
     healths[incidents.HealthStatus.HEALTHY] = max(0, totals.total - sum(healths.values()))
     counts.update(paused=totals.paused, tenant_paused=totals.tenant_paused)
-    family = GaugeMetricFamily(
-        "fencepost_subscriptions", "Subscriptions by health.", labels=["health"]
-    )
-    for health_label, count in healths.items():
-        family.add_metric([health_label], count)
-    yield family
+    yield _make_labelled_gauge("subscriptions", "Subscriptions by health.", "health", healths)
     family = GaugeMetricFamily(
         "fencepost_subscriptions_affected",
         "Subscriptions whose deliveries fail or wait, by reason, its owner, and its alert.",
@@ -335,14 +324,12 @@ def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterato
 
 
 def _certificate_expiry_gauge() -> Metric:
-    certificates = GaugeMetricFamily(
-        "fencepost_certificates_expiring",
+    return _make_labelled_gauge(
+        "certificates_expiring",
         "Client certificates that expire within so many days, or have expired.",
-        labels=["days"],
+        "days",
+        notices.count_expiring_certs(current_request_connection()),
     )
-    for days, count in notices.count_expiring_certs(current_request_connection()).items():
-        certificates.add_metric([str(days)], count)
-    return certificates
 
 
 def _count_dead_letters() -> int:

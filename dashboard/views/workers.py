@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
 from functools import partial
 from typing import Any
 
-from flask import Blueprint, Response, g
+from flask import Blueprint, Response
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
@@ -18,6 +17,7 @@ from fencepost.dashboard.ui.htmx import (
     render_block_or_304,
     render_page_or_fragment,
 )
+from fencepost.operations.status import read_status
 from fencepost.store.sending.workers import find_settings_mismatches
 
 blueprint = Blueprint("workers", __name__)
@@ -27,7 +27,7 @@ blueprint = Blueprint("workers", __name__)
 @requires_role("viewer")
 def index() -> Response:
     """List the workers seen in the last few days."""
-    return render_page_or_fragment("workers/index.html", **_read_workers_page_context(g.now))
+    return render_page_or_fragment("workers/index.html", **_read_workers_page_context())
 
 
 @blueprint.get("/_f/workers")
@@ -35,12 +35,12 @@ def index() -> Response:
 @coalesce_identical_requests
 def refresh_tables() -> Response:
     """Refresh the tables of workers and fenced writes."""
-    context = _read_workers_page_context(g.now)
+    context = _read_workers_page_context()
     return render_block_or_304("workers/index.html", "table", version=context, **context)
 
 
-def _read_workers_page_context(now: datetime) -> Mapping[str, Any]:
-    workers = ops.workers.read_workers(ctx, now)
+def _read_workers_page_context() -> Mapping[str, Any]:
+    status = read_status(ctx, "workers")
     mismatches = ctx.run_on_each_node(
         partial(find_settings_mismatches, conventions=ctx.settings.conventions)
     )
@@ -48,8 +48,9 @@ def _read_workers_page_context(now: datetime) -> Mapping[str, Any]:
         "unlike": {
             id_: names for node_mismatches in mismatches for id_, names in node_mismatches.items()
         },
-        "rows": workers.rows,
-        "fenced": workers.fenced,
-        "unserved": workers.unserved,
+        "rows": status.workers,
+        "fenced": ops.workers.list_newest_fenced_writes(ctx),
+        "unserved": status.unserved,
+        "is_any_running": bool(status.running_workers),
         "in_fleet": bool(current_fleet()),
     }

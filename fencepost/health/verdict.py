@@ -10,7 +10,6 @@ from functools import cached_property
 from typing import Final, Literal, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.holds import Hold
 from fencepost.deliveries.reasons import REASON_BY_CODE, Reason, ResponsibleParty
 from fencepost.health.causes import MIN_ENDPOINTS_OF_HOST, have_routes_worked, name_outage
 from fencepost.health.diagnosis import (
@@ -21,9 +20,10 @@ from fencepost.health.diagnosis import (
 )
 from fencepost.health.failing_types import FailingType
 from fencepost.health.incidents import HealthStatus
-from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName
+from fencepost.health.routes import UNANSWERED_ERRORS, RouteName
+from fencepost.health.status import InstallationStatus
 from fencepost.models import ErrorClass
-from fencepost.relay.sources import Source
+from fencepost.text import capitalize_first
 
 _MAX_NAMED: Final = 3
 _HOST_ERRORS: Final = UNANSWERED_ERRORS | {ErrorClass.HTTP_5XX}
@@ -56,10 +56,8 @@ class Verdict:
         has_delivered: a delivery has succeeded in the last 5 minutes.
         is_filtered: only one tenant or subscription is in view.
         is_partial: a node is unreachable.
-        running_workers: how many report, of which ``able_workers`` can send. None if unknown.
+        is_bound: the viewer is bound to a tenant, so ``status`` is empty.
         unreachable: the nodes that do not answer.
-        unserved: the nodes that have no worker.
-        outbox_head: the id and time of the oldest event that awaits fan-out.
     """
 
     now: datetime
@@ -77,14 +75,9 @@ class Verdict:
     is_filtered: bool = False
     is_partial: bool = False
     lacks_key: bool = False
-    running_workers: int | None = None
-    able_workers: int | None = None
+    is_bound: bool = True
     unreachable: Sequence[str] = ()
-    unserved: Sequence[str] = ()
-    holds: Sequence[Hold] = ()
-    routes: Sequence[Route] = ()
-    sources: Sequence[Source] = ()
-    outbox_head: tuple[UUID, datetime] | None = None
+    status: InstallationStatus = field(default_factory=InstallationStatus)
 
     @property
     def headline(self) -> str:
@@ -148,38 +141,41 @@ class Verdict:
 
     def _missing_workers(self) -> Iterator[Obstacle]:
         advice = "Events wait, and none is lost. Start one with: fencepost worker."
-        if self.able_workers == 0 and not self.is_partial:
-            if self.running_workers:
+        if not (self.status.can_send or self.is_bound or self.is_partial):
+            if self.status.running_workers:
                 detail = "Events wait, and none is lost."
                 yield Obstacle("workers", "Not delivering: no worker can send", detail)
             else:
                 yield Obstacle("workers", "Not delivering: no worker is running", advice)
-        elif self.unserved:
-            nodes = _name_some(f"node {name}" for name in self.unserved)
+        elif self.status.unserved:
+            nodes = _name_some(f"node {name}" for name in self.status.unserved)
             yield Obstacle("workers", f"No worker is running for {nodes}", advice)
 
     def _missing_nodes(self) -> Iterator[Obstacle]:
         if self.unreachable:
-            nodes = _capitalize(_name_some(f"node {name}" for name in self.unreachable))
+            nodes = capitalize_first(_name_some(f"node {name}" for name in self.unreachable))
             detail = "Events there may not be going out, and these figures leave them out."
             yield Obstacle("node", f"{nodes} cannot be reached", detail)
 
     def _holds(self) -> Iterator[Obstacle]:
         title = "Sending is on hold"
         detail = "Events wait until the hold is released, and use no attempts."
-        if self.holds:
-            types = [name for each in self.holds for name in each.event_types]
-            if not any(each.is_for_everything for each in self.holds):
+        if self.status.holds:
+            types = [name for each in self.status.holds for name in each.event_types]
+            if not any(each.is_for_everything for each in self.status.holds):
                 title += f" for {_name_some(types)}"
-            yield Obstacle("hold", title, detail, min(each.started_at for each in self.holds))
-        elif self.has_deliveries_on_hold and self.running_workers is None:
+            yield Obstacle(
+                "hold", title, detail, min(each.started_at for each in self.status.holds)
+            )
+        elif self.has_deliveries_on_hold and self.is_bound:
             yield Obstacle("hold", "Some deliveries are on hold", detail)
 
     def _outage(self) -> Iterator[Obstacle]:
         reason = REASON_BY_CODE[ErrorClass.LOCAL_ERROR]
         known = self._obstacle_of(reason) if reason in self._problems else None
         comfort = "The cause is on our side. Events keep their attempts, and follow when it ends."
-        if starts := {each.name: each.failing_since for each in self.routes if each.failing_since}:
+        routes = self.status.routes
+        if starts := {each.name: each.failing_since for each in routes if each.failing_since}:
             detail = f"Nearly all hosts fail before they answer. {comfort}"
             example_id = known.example_id if known else None
             yield Obstacle("route", name_outage(starts), detail, min(starts.values()), example_id)
@@ -191,7 +187,7 @@ class Verdict:
             yield Obstacle("route", title, detail, known.since, known.example_id)
 
     def _stuck_sources(self) -> Iterator[Obstacle]:
-        if stuck := [each for each in self.sources if each.needs_attention]:
+        if stuck := [each for each in self.status.sources if each.needs_attention]:
             stuck.sort(key=lambda each: each.severity != "problem")
             names = _name_some(f"source {each.name}" for each in stuck)
             verb = "are late" if any(each.is_being_read for each in stuck) else "are not coming in"
@@ -204,9 +200,9 @@ class Verdict:
             yield Obstacle("source", f"Events from {names} {verb}", detail)
 
     def _stuck_fan_out(self) -> Iterator[Obstacle]:
-        event_id, since = self.outbox_head or (None, None)
+        since, event_id = self.status.oldest_event or (None, None)
         is_stuck = self._is_late(since) or REASON_BY_CODE["fan_out"] in self._problems
-        if is_stuck and self.able_workers:
+        if is_stuck and self.status.can_send:
             detail = "Workers have not created their deliveries for over a minute."
             yield Obstacle("fan-out", "Events are waiting for fan-out", detail, since, event_id)
 
@@ -220,11 +216,11 @@ class Verdict:
         first = min((problem for _, problem in affected), key=lambda each: each.since or self.now)
         count = len(affected) + self.survey.estimates[reason.code]
         whom = affected[0][0].subscription_full_name if count == 1 else f"{count:,} subscriptions"
-        advice = _capitalize(first.message or reason.advice).rstrip(".")
+        advice = capitalize_first(first.message or reason.advice).rstrip(".")
         is_failing = any(each.health is HealthStatus.FAILING for each, _ in affected)
         return Obstacle(
             "other",
-            _capitalize(reason.detail),
+            capitalize_first(reason.detail),
             f"{advice}. This affects {whom}.",
             first.since,
             first.example_id,
@@ -300,7 +296,7 @@ class Verdict:
     def _may_be_route(self) -> bool:
         """Whether an endpoint gives no answer, and no other has answered by its route since."""
         return any(
-            not have_routes_worked(self.routes, each.since or self.now)
+            not have_routes_worked(self.status.routes, each.since or self.now)
             for each in self.failing.values()
             if each.reason.code in UNANSWERED_ERRORS
         )
@@ -317,10 +313,6 @@ def _own_part(diagnosis: HealthDiagnosis) -> HealthDiagnosis:
     is_failing = is_stopped and diagnosis.failed >= diagnosis.delivered
     health = HealthStatus.FAILING if is_failing else HealthStatus.DEGRADED
     return replace(diagnosis, problems=lasting, health=health)
-
-
-def _capitalize(text: str) -> str:
-    return text[:1].upper() + text[1:]
 
 
 def _name_some(names: Iterable[str]) -> str:

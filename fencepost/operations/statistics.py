@@ -32,7 +32,6 @@ from fencepost.store.each_node import (
 )
 from fencepost.store.health import alerts, diagnoses
 from fencepost.store.installation.checks import is_any_worker_alive
-from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import read_endpoint_slowdowns
@@ -145,7 +144,6 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
     is_any_worker_alive: any,
     backlog.read_backlog: backlog.BacklogCounts.merge_from_nodes,
-    endpoints.read_routes: lambda parts: list(chain(*parts)),
     backlog.read_subscription_backlogs: partial(
         merge_node_mappings, backlog.SubscriptionBacklog.merge_from_nodes
     ),
@@ -164,14 +162,10 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     figures.read_rollup_checksum: sum,
     figures.read_metrics_time_series: TimeSeries.sum_of,
     figures.read_series_by_subscription: partial(merge_node_mappings, DeliveryMetrics.sum_of),
-    list_sources: lambda parts: list(chain(*parts)),
     read_missing_encryption_keys: partial(_merge_counts_by_reason, attrgetter("why")),
     read_refused_row_groups: partial(_merge_counts_by_reason, attrgetter("step", "error")),
     read_endpoint_slowdowns: partial(merge_node_mappings, _merge_endpoint_slowdowns),
     tenants.read_health_and_erasure: _merge_tenant_activity,
     trends.list_overdue_deliveries: trends.merge_overdue_deliveries,
-    trends.read_oldest_outbox_event: lambda heads: min(
-        filter(None, heads), key=attrgetter("created_at"), default=None
-    ),
     trends.read_backlog_trend: BacklogTrend.sum_of,
 }

@@ -403,11 +403,11 @@ def audit_entry_json(
     return shape | {"fleet_node": node} if node else shape
 
 
-def worker_json(worker: models.Worker, *, health: str, node: str | None = None) -> shapes.Worker:
+def worker_json(worker: models.Worker) -> shapes.Worker:
     """Convert a worker's status."""
     leases = {"oldest_lease_at": worker.oldest_at, "overdue_leases": worker.overdue}
-    shape = json_from_attributes(shapes.Worker, worker, health=health, **leases)
-    return shape | {"fleet_node": node} if node else shape
+    shape = json_from_attributes(shapes.Worker, worker, **leases)
+    return shape | {"fleet_node": worker.fleet_node} if worker.fleet_node else shape
 
 
 def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:

@@ -43,8 +43,9 @@ SELECT {is_on_hold} FROM webhook_deliveries d
  WHERE d.subscription_id = {sub} AND d.is_ordered AND d.next_attempt_at IS NOT NULL
  ORDER BY d.position, d.id LIMIT 1
 
--- name: non_empty_lanes_subquery
--- A skip scan over the non-empty lanes. The column head is the due time of a lane's first delivery.
+-- name: non_empty_lanes_subquery(scope)
+-- A skip scan over the non-empty lanes, for a CTE named lane.
+-- The column head is the due time of a lane's first delivery.
 (SELECT d.subscription_id, d.lane, d.next_attempt_at AS head
    FROM webhook_deliveries d
   WHERE {is_waiting} AND {scope}

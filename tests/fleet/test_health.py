@@ -2,6 +2,7 @@
 
 from fencepost.operations.checks.sending import check_delivery_health
 from fencepost.operations.checks.workers import check_workers_and_queue
+from fencepost.store.health.status import DatabaseStatus
 from support.dashboard import Api
 
 
@@ -39,7 +40,9 @@ def test_health_reports_node_behind_while_an_edit_is_not_replicated(fleet, new_a
         assert found.message.startswith("acme/new is failing: ")
         metrics = client.get("/metrics", headers={"Authorization": f"Bearer {tokens['admin']}"})
         assert 'fencepost_subscriptions{health="failing"} 1.0' in metrics.text
-        (stuck,) = (one for one in check_workers_and_queue(node) if one.subject == "outbox")
+        (stuck,) = (
+            one for one in check_workers_and_queue(DatabaseStatus(node)) if one.subject == "outbox"
+        )
         assert "node list" in stuck.fix
     assert seen("admin", new) == ("degraded", "fan_out")
     assert seen("admin") == ("paused", "paused")

@@ -6,6 +6,7 @@ import re
 from itertools import combinations
 
 from fencepost.operations.checks.sources import check_sources
+from fencepost.store.health.status import DatabaseStatus
 from support.source_world import TICK_SECONDS
 
 MINUTE = 60
@@ -55,7 +56,7 @@ class SourceJudge:
 
     def _check_that_all_agree(self, said):
         state = said["state"]
-        finding = next(check_sources(self._simulation.people, self._world.settings))
+        finding = next(check_sources(DatabaseStatus(self._simulation.people), self._world.settings))
         assert (finding.level == "ok") == (state == "relaying"), (finding, said)
         page = self._world.read_page("/sources")
         (cell,) = re.findall(r'data-label="State">(.*?)</td>', page, re.DOTALL)

@@ -38,6 +38,7 @@ from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.fleet import Fleet, Node, read_fleet
 from fencepost.store.fleet.membership import replication_slot_name
 from fencepost.store.fleet.nodes import NodeConnections
+from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_schema_compatible, current_revision, head_revision
 
@@ -131,11 +132,12 @@ def _check_single_database(
         # would only report symptoms of that, and ask for the original's encryption keys.
         return
     yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
-    yield from workers.check_workers_and_queue(conn)
-    yield from sending.check_holds(conn)
-    yield from workers.check_background_jobs(conn)
+    status = DatabaseStatus(conn)
+    yield from workers.check_workers_and_queue(status)
+    yield from sending.check_holds(status)
+    yield from workers.check_background_jobs(status)
     yield from workers.check_retention(conn, settings.retention_days)
-    yield from check_sources(conn, settings)
+    yield from check_sources(status, settings)
     yield from workers.check_worker_headers_match(conn, settings)
     yield from sending.check_rows_database_refused(conn)
     yield from sending.check_outbound_connectivity(conn)

@@ -20,24 +20,22 @@ from fencepost.operations.checks.findings import (
 )
 from fencepost.settings import Settings
 from fencepost.store.health import diagnoses, mail
+from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
-from fencepost.store.lists import read_database_time
-from fencepost.store.sending.holds import list_holds
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_timestamp
 
 
-def check_holds(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_holds(status: DatabaseStatus) -> Iterator[DoctorFinding]:
     """Report each standing hold."""
-    for hold in list_holds(conn):
-        now = read_database_time(conn)
-        age = now - hold.started_at
-        report = problem if hold.is_forgotten(now) else warning
+    for hold in status.holds:
+        age = status.age_of(hold.started_at)
+        report = problem if hold.is_forgotten(status.now) else warning
         yield report(
             "hold",
             f"sending of {hold.subject} has been on hold for"
-            f" {format_duration(age.total_seconds() * 1000)}, by {hold.started_by}: {hold.reason}",
+            f" {format_duration(age * 1000)}, by {hold.started_by}: {hold.reason}",
             f"fencepost hold release {hold.id}",
         )
 

@@ -15,16 +15,17 @@ from fencepost.operations.sources import Inspection, inspect_sources
 from fencepost.relay.sources import Source
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.relay.sources import list_sources, read_source_settings
+from fencepost.store.health.status import DatabaseStatus
+from fencepost.store.relay.sources import read_source_settings
 
 _MAX_SOURCE_CLOCK_SKEW_SECONDS: Final = 60.0
 
 
-def check_sources(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
+def check_sources(status: DatabaseStatus, settings: Settings) -> Iterator[DoctorFinding]:
     """Report each source's state, refused rows and clock skew, and sources that share a table."""
     first_source_by_table: dict[tuple[str, str], str] = {}
-    sources = list_sources(conn)
-    inspections = _inspect(conn, settings, sources) if sources else {}
+    sources = status.sources
+    inspections = _inspect(status.conn, settings, sources) if sources else {}
     for source in sources:
         subject = f"source {source.name}"
         yield _source_state_finding(subject, source)

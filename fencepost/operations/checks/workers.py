@@ -16,18 +16,18 @@ from fencepost.operations.checks.database import MAX_HOST_DB_SKEW_SECONDS
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
 from fencepost.store.health import diagnoses
+from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history import retention
-from fencepost.store.installation import checks
-from fencepost.store.sending.workers import find_settings_mismatches, list_failing_jobs
+from fencepost.store.sending.workers import find_settings_mismatches
 
 
-def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_workers_and_queue(status: DatabaseStatus) -> Iterator[DoctorFinding]:
     """Check that workers are alive and that the outbox and leases are not stuck."""
-    alive = checks.list_alive_workers(conn)
+    alive = status.running_workers
     if alive:
         yield ok("workers", f"{len(alive)} alive")
     else:
-        silent = checks.read_worker_heartbeats(conn)
+        silent = [each for each in status.workers if each.beat_at and each.state != "stopped"]
         last = f"; {silent[0].worker_id} was the last" if silent else ""
         yield problem("workers", f"none is alive: nothing is sent{last}", "fencepost worker")
     for worker in alive:
@@ -47,31 +47,28 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
                 f" {format_duration(worker.clock_skew * 1000)}",
                 "sync both with NTP",
             )
-    outbox_age = checks.oldest_outbox_event_age(conn)
-    if outbox_age and is_wait_too_long(outbox_age):
-        message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
-        if diagnoses.has_embargo(conn):
+    if is_wait_too_long(age := status.oldest_event_age):
+        message = f"an event has waited {format_duration(age * 1000)} for its fan-out"
+        if diagnoses.has_embargo(status.conn):
             fix = REASON_BY_CODE["node_behind"].advice
         else:
             fix = "start a worker, or check the log of the running one"
         yield problem("outbox", message, fix)
     else:
         yield ok("outbox", "no event is stuck")
-    expired_lease_age = checks.oldest_expired_lease_age(conn)
-    if expired_lease_age and is_wait_too_long(expired_lease_age):
+    if is_wait_too_long(age := status.expired_lease_age):
         yield problem(
             "leases",
-            f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been"
-            " reclaimed",
+            f"a lease expired {format_duration(age * 1000)} ago and has not been reclaimed",
             "start a worker, or check the log of the running one",
         )
 
 
-def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_background_jobs(status: DatabaseStatus) -> Iterator[DoctorFinding]:
     """Report the workers' background jobs that keep failing."""
-    for job in list_failing_jobs(conn):
-        message = f"the job {job.name!r} keeps failing: {job.error}"
-        yield problem("jobs", message, f"see loop.failed in the log of {job.worker_id}")
+    for job, worker in status.failing_jobs.items():
+        message = f"the job {job!r} keeps failing: {worker.failing_jobs[job]}"
+        yield problem("jobs", message, f"see loop.failed in the log of {worker.worker_id}")
 
 
 def check_retention(conn: Connection[Any], days: int) -> Iterator[DoctorFinding]:

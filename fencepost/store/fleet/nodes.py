@@ -15,7 +15,6 @@ from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.fleet import Fleet, Node, wait_for_replication
 from fencepost.store.fleet.asking import connect_to_nodes, node_deadline
 from fencepost.store.fleet.membership import (
@@ -159,9 +158,7 @@ def read_status(conn: Connection[Any]) -> SelfReportedNodeStatus:
     """Return the status of the connection's node."""
     status = cast(
         "SelfReportedNodeStatus",
-        fetch_one(
-            conn, SelfReportedNodeStatus, _SQL.read_status, {"silence": WORKER_HEARTBEAT_TIMEOUT}
-        ),
+        fetch_one(conn, SelfReportedNodeStatus, _SQL.read_status),
     )
     moves = list_unfinished_moves(conn) if status.mark_age is None else ()
     return replace(status, stalled_moves=[move.tenant for move in moves if not move.is_running])

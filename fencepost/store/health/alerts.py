@@ -28,12 +28,11 @@ from fencepost.health.routes import MIN_CUSTOMERS
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_blocked
+from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
-from fencepost.store.lists import fetch_value, is_bound_to_tenant, read_database_time
+from fencepost.store.lists import fetch_value, is_bound_to_tenant
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
-from fencepost.store.relay.sources import list_sources
-from fencepost.store.sending import holds, workers
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
@@ -71,32 +70,30 @@ def is_evaluation_due(conn: Connection[Any]) -> bool:
 
 def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     """Return the measurements that have reached their thresholds, except failing subscriptions."""
+    status = DatabaseStatus(conn)
+    facts = {"oldest_event_at": status.oldest_event and status.oldest_event.created_at}
     readings = [
         ThresholdBreach(kind, *row)
         for kind, query in _RULE_QUERIES.items()
-        for row in conn.execute(query, _rule_query_params(kind)).fetchall()
+        for row in conn.execute(query, _rule_query_params(kind) | facts).fetchall()
     ]
-    worst = max(checks.list_alive_workers(conn), key=lambda each: each.clock_skew, default=None)
+    worst = max(status.running_workers, key=lambda each: each.clock_skew, default=None)
     if worst and worst.clock_skew >= RULE_BY_ALERT_KIND[AlertKind.CLOCK_WRONG].least:
         readings.append(
             ThresholdBreach(AlertKind.CLOCK_WRONG, None, worst.clock_skew, worst.worker_id)
         )
     readings += alerts.find_blocked_delivery_breaches(survey_blocked(conn))
-    for source in list_sources(conn):
+    for source in status.sources:
         readings += alerts.find_source_breaches(source)
     if fetch_value(conn, _SQL.read_this_node_name) is None:  # in a fleet, see read_node_problems
-        readings += _read_forgotten_holds(conn)
+        readings += alerts.find_forgotten_holds(status.holds, status.now)
     age = checks.oldest_transaction_age(conn)
     if age >= RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least:
         readings.append(ThresholdBreach(AlertKind.TRANSACTION_OLD, None, age))
-    if jobs := workers.list_failing_jobs(conn):
-        note = "; ".join(f"{job.name} ({job.error})" for job in jobs)
+    if jobs := status.failing_jobs:
+        note = "; ".join(f"{job} ({worker.failing_jobs[job]})" for job, worker in jobs.items())
         readings.append(ThresholdBreach(AlertKind.JOB_FAILING, None, len(jobs), note))
     return readings
-
-
-def _read_forgotten_holds(conn: Connection[Any]) -> list[ThresholdBreach]:
-    return list(alerts.find_forgotten_holds(holds.list_holds(conn), read_database_time(conn)))
 
 
 def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdBreach]:
@@ -117,7 +114,8 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
                 nodes_by_alert.setdefault(alert, set()).add(name)
     readings = []
     here = node_connections.fleet.connected_node.name
-    for breach in _read_forgotten_holds(node_connections.conns[here]):
+    status = DatabaseStatus(node_connections.conns[here])
+    for breach in alerts.find_forgotten_holds(status.holds, status.now):
         holders = nodes_by_alert.get((breach.kind, breach.subscription_id), set())
         if here in holders or (is_first and not holders):
             readings.append(breach)

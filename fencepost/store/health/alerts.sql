@@ -55,7 +55,7 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
  WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended AND NOT ({is_local_outage})
 
 -- name: check_queue_old
--- The age of the oldest event in the outbox, or of the oldest due delivery in a live lane.
+-- The age of the oldest event that awaits fan-out, or of the oldest due delivery in a live lane.
 -- Replays, paused subscriptions and paused tenants wait on purpose, so they do not count.
 -- Nor do an ordered subscription's deliveries that wait behind a held event.
 -- A skip scan finds the first delivery of each non-empty lane.
@@ -94,11 +94,7 @@ oldest AS (
                AND NOT {has_paused_tenant}
                AND (s.ordered AND ({is_head_on_hold(s.id)})) IS NOT TRUE
                AND s.id NOT IN ({subscriptions_with_local_errors}) AND NOT ({is_local_outage})),
-           (SELECT o.created_at
-              FROM webhook_outboxes o
-              JOIN webhook_events e ON e.id = o.event_id AND NOT {is_own_type(e.event_type)}
-             ORDER BY o.id
-             LIMIT 1)) AS at
+           %(oldest_event_at)s::timestamptz) AS at
 )
 SELECT NULL::uuid AS subscription_id, extract(epoch FROM t.now - o.at)::float8 AS value, NULL AS note
   FROM oldest o CROSS JOIN t

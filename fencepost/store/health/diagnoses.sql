@@ -209,22 +209,7 @@ SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
 -- The rest are in hash order, so that any part of the list is a fair sample.
 WITH RECURSIVE
 {stuck_work_ctes},
--- Skip through the index to find the first delivery of each lane that is not empty.
-head AS (
-    (SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
-      WHERE {is_waiting}
-      ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-      LIMIT 1)
-    UNION ALL
-    SELECT following.*
-      FROM head h
-     CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
-            WHERE {is_waiting}
-              AND (d.subscription_id, d.lane) > (h.subscription_id, h.lane)
-            ORDER BY d.subscription_id, d.lane, d.next_attempt_at
-            LIMIT 1) following
-),
+lane AS ({non_empty_lanes_subquery(true)}),
 suspects (id, rank) AS (
     SELECT h.subscription_id, 0 FROM webhook_releases h
     UNION ALL
@@ -232,10 +217,10 @@ suspects (id, rank) AS (
     UNION ALL
     SELECT u.subscription_id, 0 FROM unreaped u
     UNION ALL
-    SELECT h.subscription_id, CASE h.lane WHEN 2 THEN 0 ELSE 1 END FROM head h
-     WHERE h.lane = 2 OR (h.lane = 0 AND h.next_attempt_at < (SELECT late FROM t))
+    SELECT h.subscription_id, CASE h.lane WHEN 2 THEN 0 ELSE 1 END FROM lane h
+     WHERE h.lane = 2 OR (h.lane = 0 AND h.head < (SELECT late FROM t))
     UNION ALL
-    SELECT s.id, 2 FROM head s(id) CROSS JOIN LATERAL ({delivery_on_hold_subquery}) d
+    SELECT s.id, 2 FROM lane s(id) CROSS JOIN LATERAL ({delivery_on_hold_subquery}) d
      WHERE cardinality((SELECT webhook_held_types())) > 0
     UNION ALL
     SELECT s.id, 1

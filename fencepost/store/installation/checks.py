@@ -12,7 +12,6 @@ from psycopg.rows import class_row
 
 from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
-    is_heartbeat_recent,
 )
 from fencepost.store.installation import bloat
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
@@ -45,18 +44,6 @@ class PostgresServerInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerHeartbeat:
-    """The last heartbeat of a worker that has not shut down."""
-
-    worker_id: str
-    version: str
-    silent_seconds: float
-    clock_skew: float
-    """The seconds between the worker's clock and the database's. 0 if it reports none."""
-    trouble: str | None
-
-
-@dataclass(frozen=True, slots=True)
 class SealedEndpointUrl:
     """A subscription's encrypted URL."""
 
@@ -82,25 +69,9 @@ def list_tables_without_primary_key(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_tables_without_primary_key)
 
 
-def read_worker_heartbeats(conn: Connection[Any]) -> list[WorkerHeartbeat]:
-    """List the workers that have not shut down, latest heartbeat first."""
-    return fetch_all(conn, WorkerHeartbeat, _SQL.read_worker_heartbeats)
-
-
-def list_alive_workers(conn: Connection[Any]) -> list[WorkerHeartbeat]:
-    """List the workers that have a recent heartbeat, the latest first."""
-    workers = read_worker_heartbeats(conn)
-    return [each for each in workers if is_heartbeat_recent(each.silent_seconds)]
-
-
 def is_any_worker_alive(conn: Connection[Any]) -> bool:
     """Return whether any worker has a recent heartbeat. This also works when bound to a tenant."""
     return bool(fetch_value(conn, _SQL.is_any_worker_alive))
-
-
-def oldest_outbox_event_age(conn: Connection[Any]) -> float | None:
-    """Return the age in seconds of the oldest event in the outbox, if any."""
-    return cast("float | None", fetch_value(conn, _SQL.oldest_outbox_event_age))
 
 
 def can_see_all_transactions(conn: Connection[Any]) -> bool:
@@ -111,11 +82,6 @@ def can_see_all_transactions(conn: Connection[Any]) -> bool:
 def oldest_transaction_age(conn: Connection[Any]) -> float:
     """Return the oldest transaction's age in seconds. See also ``can_see_all_transactions``."""
     return cast("float", fetch_value(conn, _SQL.oldest_transaction_age))
-
-
-def oldest_expired_lease_age(conn: Connection[Any]) -> float | None:
-    """Return the seconds since the oldest unreaped lease expired, if there is one."""
-    return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease_age))
 
 
 def read_sealed_endpoint_urls(

@@ -24,25 +24,6 @@ SELECT c.relname::text
    AND NOT c.relispartition AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary)
  ORDER BY 1;
 
--- name: read_worker_heartbeats
-SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds,
-       coalesce(abs(clock_ahead), 0) AS clock_skew, trouble
-  FROM webhook_workers
- WHERE state <> 'stopped'
- ORDER BY beat_at DESC;
-
--- name: oldest_outbox_event_age
--- The lowest id is the oldest event, unless transactions committed out of order.
-SELECT extract(epoch FROM fencepost_now() - created_at)::float8
-  FROM webhook_outboxes
- ORDER BY id
- LIMIT 1;
-
--- name: oldest_expired_lease_age
-SELECT extract(epoch FROM fencepost_now() - min(lease_expires_at))::float8
-  FROM webhook_deliveries
- WHERE worker_id IS NOT NULL AND lease_expires_at < fencepost_now();
-
 -- name: list_expiring_certificates
 SELECT name, tenant, certificate_expires_at, certificate_expires_at <= fencepost_now()
   FROM webhook_subscriptions
@@ -64,8 +45,7 @@ SELECT DISTINCT p.key_id
  ORDER BY 1;
 
 -- name: is_any_worker_alive
-SELECT EXISTS (SELECT FROM webhook_workers w
-                WHERE {is_worker_alive});
+SELECT EXISTS (SELECT FROM webhook_workers w WHERE {is_worker_alive});
 
 -- name: can_see_all_transactions
 SELECT pg_has_role('pg_read_all_stats', 'USAGE');

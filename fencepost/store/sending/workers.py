@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -17,7 +17,6 @@ from fencepost.models import (
     EndpointThrottling,
     FencedWrite,
     Worker,
-    is_heartbeat_recent,
 )
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.pruning import delete_batch
@@ -34,23 +33,17 @@ _MAX_WORKERS_LISTED: Final = 500
 
 def list_workers(conn: Connection[Any]) -> Sequence[Worker]:
     """List the workers, latest heartbeat first and stopped ones last."""
-    return fetch_all(conn, Worker, _SQL.list_workers, {"limit": _MAX_WORKERS_LISTED})
+    return fetch_all(
+        conn,
+        Worker,
+        _SQL.list_workers,
+        {"limit": _MAX_WORKERS_LISTED, "late": HEARTBEAT_LATE_AFTER},
+    )
 
 
 def list_fenced_writes(conn: Connection[Any], *, limit: int = 50) -> Sequence[FencedWrite]:
     """List the stale writes that fencing refused, newest first."""
     return fetch_all(conn, FencedWrite, _SQL.list_fenced_writes, {"limit": limit})
-
-
-def heartbeat_status_of(worker: Worker, now: datetime) -> str:
-    """Return ``alive``, ``late``, ``silent`` or ``stopped``. ``now`` is the database's time."""
-    age = now - worker.beat_at if worker.beat_at else timedelta.max
-    is_recent = is_heartbeat_recent(age.total_seconds())
-    if worker.state == "stopped" and (is_recent or not worker.leases):
-        return "stopped"
-    if not is_recent:
-        return "silent"
-    return "late" if age > HEARTBEAT_LATE_AFTER else "alive"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +77,15 @@ class HeartbeatReport:
     failing_jobs: Mapping[str, str] = field(default_factory=dict)
 
 
-class FailingBackgroundJob(NamedTuple):
-    """A background job that keeps failing on a running worker."""
+class RunningWorker(NamedTuple):
+    """From the last ``HeartbeatReport`` of a worker that is alive."""
 
-    name: str
-    error: str
     worker_id: str
+    version: str
+    clock_skew: float  # the seconds between its clock and the database's
+    trouble: str | None
+    conventions: dict[str, object]
+    failing_jobs: Mapping[str, str]
 
 
 def record_heartbeat(conn: Connection[Any], report: HeartbeatReport) -> Sequence[str]:
@@ -107,9 +103,9 @@ def has_work_to_poll_for(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.has_work_to_poll_for))
 
 
-def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingBackgroundJob]:
-    """List each job that keeps failing, with one of the workers where it does."""
-    return fetch_all(conn, FailingBackgroundJob, _SQL.list_failing_jobs)
+def list_running_workers(conn: Connection[Any]) -> Sequence[RunningWorker]:
+    """List the workers that are alive, by their ids."""
+    return fetch_all(conn, RunningWorker, _SQL.list_running_workers)
 
 
 def find_settings_mismatches(
@@ -117,11 +113,11 @@ def find_settings_mismatches(
 ) -> dict[str, list[str]]:
     """Return the running workers whose sending conventions differ, with the settings' names."""
     ours = conventions.non_default_send_settings
-    params = {"ours": Jsonb(ours)}
     mismatches: dict[str, list[str]] = {}
-    for worker_id, theirs in conn.execute(_SQL.find_settings_mismatches, params):
-        names = [name for name in sorted(ours | theirs) if ours.get(name) != theirs.get(name)]
-        mismatches[worker_id] = [f"FENCEPOST_{name.upper()}" for name in names]
+    for worker in list_running_workers(conn):
+        theirs = worker.conventions
+        if names := [name for name in sorted(ours | theirs) if ours.get(name) != theirs.get(name)]:
+            mismatches[worker.worker_id] = [f"FENCEPOST_{name.upper()}" for name in names]
     return mismatches
 
 

@@ -21,7 +21,10 @@ SELECT coalesce(w.worker_id, h.worker_id) AS worker_id, w.node, w.version, w.tra
        w.concurrency, w.state, w.started_at,
        w.beat_at, w.attempts_per_minute, w.p95_ms, w.trouble, w.trouble_since,
        coalesce(h.leases, 0) AS leases, h.oldest_at, coalesce(h.overdue, 0) AS overdue,
-       coalesce(f.last_hour, 0) AS fenced_last_hour, coalesce(f.last_day, 0) AS fenced_last_day
+       coalesce(f.last_hour, 0) AS fenced_last_hour, coalesce(f.last_day, 0) AS fenced_last_day,
+       CASE WHEN {is_worker_alive} THEN CASE WHEN fencepost_now() - w.beat_at > %(late)s THEN 'late' ELSE 'alive' END
+            WHEN w.state = 'stopped' AND ({has_recent_heartbeat} OR h.leases IS NULL) THEN 'stopped'
+            ELSE 'silent' END AS health
   FROM webhook_workers w
   FULL JOIN held h ON h.worker_id = w.worker_id
   LEFT JOIN fenced f ON f.worker_id = coalesce(w.worker_id, h.worker_id)
@@ -66,11 +69,11 @@ SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL
     OR EXISTS (SELECT FROM webhook_unchecked_events)
     OR EXISTS (SELECT FROM webhook_mail WHERE next_attempt_at <= (SELECT fencepost_now()));
 
--- name: list_failing_jobs
-SELECT DISTINCT ON (j.name) j.name, j.error, w.worker_id
-  FROM webhook_workers w CROSS JOIN LATERAL jsonb_each_text(w.failing_jobs) AS j(name, error)
+-- name: list_running_workers
+SELECT w.worker_id, w.version, coalesce(abs(w.clock_ahead), 0) AS clock_skew, w.trouble, w.conventions, w.failing_jobs
+  FROM webhook_workers w
  WHERE {is_worker_alive}
- ORDER BY j.name, w.worker_id;
+ ORDER BY w.worker_id;
 
 -- name: write_endpoint_slowdowns
 WITH ended AS (
@@ -105,11 +108,6 @@ DELETE FROM webhook_workers
 -- name: find_workers_lacking_seal_key
 SELECT worker_id FROM webhook_workers w
  WHERE {is_worker_alive} AND %(check)s <> ALL (key_checks)
- ORDER BY worker_id;
-
--- name: find_settings_mismatches
-SELECT worker_id, conventions FROM webhook_workers w
- WHERE {is_worker_alive} AND conventions <> %(ours)s
  ORDER BY worker_id;
 
 -- name: read_worker_keys

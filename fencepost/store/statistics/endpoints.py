@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 from urllib.parse import urlsplit
 from uuid import UUID
 
@@ -16,12 +16,11 @@ from fencepost.deliveries.dead_letters import DeadGroups, DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.health.causes import MostWidespreadCauses, causes_from_tallies
-from fencepost.health.routes import Route
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
 from fencepost.store.each_node import earliest_time, latest_time
 from fencepost.store.health.routes import list_routes
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one
+from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
 
@@ -135,14 +134,6 @@ class HttpStatusCount:
         )
 
 
-class OutageCounts(NamedTuple):
-    """How many endpoints are down, how many holds stand, and when the oldest of those began."""
-
-    down_endpoints: int
-    holds: int
-    held_since: datetime | None
-
-
 def read_failure_streaks(
     conn: Connection[Any], subs: Collection[UUID]
 ) -> Mapping[UUID, FailureStreak]:
@@ -211,16 +202,9 @@ def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, s
     return {id_: urlsplit(origin).hostname or origin for id_, origin, _ in rows}
 
 
-def read_routes(conn: Connection[Any]) -> Sequence[Route]:
-    """Return what this node knows of its routes. A request bound to a tenant gets nothing."""
-    if lists.is_bound_to_tenant(conn):
-        return []
-    return list_routes(conn)
-
-
-def count_outages(conn: Connection[Any]) -> OutageCounts:
-    """Count this node's down endpoints and standing holds."""
-    return cast("OutageCounts", fetch_one(conn, OutageCounts, _SQL.count_outages))
+def count_down_endpoints(conn: Connection[Any]) -> int:
+    """Count the endpoints that are down."""
+    return cast("int", lists.fetch_value(conn, _SQL.count_down_endpoints))
 
 
 def read_ranked_failure_causes(
@@ -264,5 +248,6 @@ def read_ranked_failure_causes(
         not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
-    causes = causes_from_tallies(dead.tallies, retrying, origins, removed, read_routes(conn))
+    routes = [] if lists.is_bound_to_tenant(conn) else list_routes(conn)
+    causes = causes_from_tallies(dead.tallies, retrying, origins, removed, routes)
     return MostWidespreadCauses(causes[:MAX_DLQ_GROUPS], is_exact)

@@ -124,10 +124,8 @@ SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
 -- name: list_endpoint_origins
 SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s)
 
--- name: count_outages
-SELECT (SELECT count(*) FROM webhook_down_endpoints) AS down_endpoints,
-       count(*) AS holds, min(h.started_at) AS held_since
-  FROM webhook_sending_holds h WHERE h.released_at IS NULL
+-- name: count_down_endpoints
+SELECT count(*) FROM webhook_down_endpoints
 
 -- name: count_by_http_status
 SELECT d.last_status AS status, count(*),

@@ -15,7 +15,6 @@ from fencepost.stats.figures import MINUTE, DurationKind, TimeWindow, round_down
 from fencepost.stats.trends import MAX_BACKLOG_COUNTED, TREND_WINDOW, BacklogTrend
 from fencepost.store.lists import (
     fetch_all,
-    fetch_one,
     fetch_value,
     filter_to_sql,
     read_database_time,
@@ -40,14 +39,6 @@ class OverdueDelivery:
     event_type: str
     attempt_count: int
     next_attempt_at: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class OldestOutboxEvent:
-    """The oldest event that has not been fanned out."""
-
-    event_id: UUID
-    created_at: datetime
 
 
 def read_backlog_trend(
@@ -105,11 +96,6 @@ def merge_overdue_deliveries(
     """Merge the nodes' overdue deliveries, listing one that is moving between nodes only once."""
     rows = {row.id: row for part in parts for row in part}
     return sorted(rows.values(), key=lambda row: (row.next_attempt_at, row.id))
-
-
-def read_oldest_outbox_event(conn: Connection[Any]) -> OldestOutboxEvent | None:
-    """Return the oldest event in the outbox, ignoring Fencepost's own alerts and test events."""
-    return fetch_one(conn, OldestOutboxEvent, _SQL.read_oldest_outbox_event)
 
 
 def _sub_and_tenant_filter_sql(

@@ -47,10 +47,3 @@ SELECT d.id, d.subscription_id, d.tenant, d.event_type, d.attempt_count, d.next_
 
 -- name: is_live_lane
 l.lane = 0
-
--- name: read_oldest_outbox_event
-SELECT o.event_id, o.created_at
-  FROM webhook_outboxes o
-  JOIN webhook_events e ON e.id = o.event_id AND NOT {is_own_type(e.event_type)}
- ORDER BY o.id
- LIMIT 1

@@ -8,6 +8,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost.operations.checks.workers import check_workers_and_queue
+from fencepost.store.health.status import DatabaseStatus
 from support.judge import text_of
 from support.records import Records
 
@@ -88,7 +89,7 @@ def test_worker_that_stopped_with_a_lease_is_running_nowhere(
     records.beat("worker-a")
     records.claim(only, "worker-a")
     records.conn.execute("UPDATE webhook_workers SET state = 'stopped'")
-    assert next(check_workers_and_queue(records.conn)).level == "problem"
+    assert next(check_workers_and_queue(DatabaseStatus(records.conn))).level == "problem"
     assert "fencepost_workers 0.0" in viewer.get("/metrics").text
     assert "no worker is running" in viewer.get("/overview").text
     assert "No worker is running" in viewer.get("/workers").text

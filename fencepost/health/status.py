@@ -1,0 +1,48 @@
+"""The facts about a whole installation. Each of their readers has its own thresholds and words."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import NamedTuple
+from uuid import UUID
+
+from fencepost.deliveries.holds import Hold
+from fencepost.health.routes import Route
+from fencepost.models import Worker
+from fencepost.relay.sources import Source
+
+
+class WaitingEvent(NamedTuple):
+    """An event that awaits its fan-out."""
+
+    created_at: datetime
+    event_id: UUID
+
+
+@dataclass(frozen=True, slots=True)
+class InstallationStatus:
+    """The status of all databases together. A part that was not read is empty.
+
+    Attributes:
+        workers: the latest heartbeat first, and stopped workers last.
+        unserved: the nodes of a fleet that have no running worker.
+    """
+
+    workers: Sequence[Worker] = ()
+    unserved: Sequence[str] = ()
+    holds: Sequence[Hold] = ()
+    routes: Sequence[Route] = ()
+    sources: Sequence[Source] = ()
+    oldest_event: WaitingEvent | None = None
+
+    @property
+    def running_workers(self) -> Sequence[Worker]:
+        """The workers that still send heartbeats."""
+        return [each for each in self.workers if each.is_running]
+
+    @property
+    def can_send(self) -> bool:
+        """Whether a worker is running and reports no trouble."""
+        return any(not each.trouble for each in self.running_workers)
