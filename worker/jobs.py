@@ -88,14 +88,10 @@ class BackgroundJobSupervisor:
             else explain_environment_mismatch(self._environment, names)
         )
         if mismatch and mismatch != self.wrong_environment:
-            log.error(
-                "worker.wrong_environment reason=%r advice=%r",
-                mismatch,
-                ENVIRONMENT_MISMATCH_ADVICE,
-            )
+            log.error("worker.held reason=%r advice=%r", mismatch, ENVIRONMENT_MISMATCH_ADVICE)
             self.failing.clear()  # paused jobs do not run, so they could never clear their errors
         elif self.wrong_environment and not mismatch:
-            log.info("worker.environment_accepted")
+            log.info("worker.released")
         self.wrong_environment = mismatch
 
     def track_failures(self, name: str, step: StepFunction) -> StepFunction:
