@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any, ClassVar, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.states import HELD, WAITING, Phase, State
+from fencepost.deliveries.states import UNDER_LEASE, WAITING, Phase, State
 from fencepost.events import is_test_event
 from fencepost.subscriptions.options import SubscriptionOptions
 
@@ -606,7 +606,7 @@ def delivery_phase(delivery: Delivery, now: datetime) -> Phase | None:
     The ``phase`` filter applies the same rule in SQL.
     """
     state = delivery.current_state
-    if state in HELD:
+    if state in UNDER_LEASE:
         return Phase.INFLIGHT
     if delivery.deferred_for:
         return Phase.ON_HOLD if delivery.deferred_for == "hold" else Phase.DOWN

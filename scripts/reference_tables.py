@@ -162,7 +162,7 @@ _ALERTS: Final = {
     " At most 200 of these open every 20 seconds, the oldest first",
     AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
     AlertKind.SUBSCRIPTION_OFF: "A 410 [turned it off](subscriptions.md#states); one event, already closed",
-    AlertKind.SENDING_HELD: "A hold has stood for {time}",
+    AlertKind.SENDING_ON_HOLD: "A hold has stood for {time}",
     AlertKind.TENANT_PAUSED: "A paused tenant has kept a delivery waiting for {time}",
     AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
     AlertKind.WORKERS_GONE: "No worker ran for {time}; one event, sent afterwards",
@@ -177,7 +177,7 @@ _ALERTS: Final = {
     AlertKind.NODE_STALE: "A node's copies are a minute old",
     AlertKind.NODE_MOVE_STALLED: "A tenant's move was interrupted, and no worker has ended it",
     AlertKind.NODE_NO_WORKERS: "A node has no worker",
-    AlertKind.NODE_WAL_HELD: "A node's slot keeps 1 GB of WAL, or half of `max_slot_wal_keep_size`",
+    AlertKind.NODE_WAL_RETAINED: "A node's slot keeps 1 GB of WAL, or half of `max_slot_wal_keep_size`",
 }  # fmt: skip
 
 

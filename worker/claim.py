@@ -19,7 +19,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.sending.deferrals import defer_held
+from fencepost.store.sending.deferrals import defer_on_hold
 from fencepost.store.sending.fanout import FanOutLeaseLimits, FanOutResult
 from fencepost.store.sending.leases import (
     INITIAL_CLAIM_CURSOR,
@@ -254,7 +254,7 @@ class ClaimStep:
         """Move deliveries that are on hold out of the way of the others."""
         subs = self._may_be_on_hold
         self._may_be_on_hold = frozenset()
-        if not defer_held(conn, subs):
+        if not defer_on_hold(conn, subs):
             return False
         self._pass_is_idle = False
         return True
@@ -378,7 +378,7 @@ class ClaimStep:
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
-        self._may_be_on_hold = claims.may_be_held
+        self._may_be_on_hold = claims.may_be_on_hold
         self._expects_nothing = self._may_look_instead(claims)
         self._is_new_pass = claims.cursor == INITIAL_CLAIM_CURSOR or (
             is_stuck and isinstance(claims.cursor, UUID)

@@ -176,7 +176,7 @@ class LeaseRegistry:
                 slots=0 if is_behind else min(max_slots, free),
                 share=default_share,
                 shares=shares,
-                held=open_requests,
+                open_requests=open_requests,
                 waited=dict(self._wait_reasons),
                 slots_full_at=self._slots_full_at,
                 takes_replays=takes_replays,

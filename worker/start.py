@@ -301,7 +301,7 @@ class DeliveryStarter:
                 self._settle_without_sending(
                     [outcome_of_unsent_attempt(delivery, "the database went away")]
                 )
-            elif row.is_held:
+            elif row.is_on_hold:
                 self._settle_without_sending(
                     [settlement_for_release(delivery.claimed, "on_hold", delay=timedelta())]
                 )

@@ -213,7 +213,7 @@ def _subscription_response(sub: Subscription, *more_warnings: str) -> shapes.Sub
     healths = ops.health.read_health_ignoring_db_errors(ctx, [sub])
     document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.is_stopped:
-        held = ops.pauses.count_held_by_subscription(ctx, sub)
-        document["waiting"] = convert.waiting_deliveries_json(held)
+        paused = ops.pauses.count_paused_by_subscription(ctx, sub)
+        document["waiting"] = convert.waiting_deliveries_json(paused)
     typos = unknown_pattern_warnings(sub.event_types).values()
     return {**document, "warnings": [*typos, *url_warnings(url), *more_warnings]}

@@ -156,6 +156,6 @@ def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 def _tenant_response(tenant: Tenant) -> shapes.Tenant:
     document = tenant_json(tenant, ops.health.read_tenant_health(ctx, [tenant]).get(tenant.id))
     if tenant.state == "paused":
-        held = ops.pauses.count_held_by_tenant(ctx, tenant.id)
-        document["waiting"] = waiting_deliveries_json(held)
+        paused = ops.pauses.count_paused_by_tenant(ctx, tenant.id)
+        document["waiting"] = waiting_deliveries_json(paused)
     return document

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from fencepost.deliveries.states import FINISHED, HELD, Fact, State
+from fencepost.deliveries.states import FINISHED, UNDER_LEASE, Fact, State
 from fencepost.deliveries.timeline import time_of_receipt
 from fencepost.models import Delivery
 from fencepost.store.history.row_timelines import FENCED_STATE, TimelineMarker
@@ -143,7 +143,7 @@ def _received_at(row: Delivery, marks: Sequence[TimelineMarker]) -> datetime:
 
 def _next_attempt_time(row: Delivery, now: datetime) -> datetime | None:
     """Return when a waiting delivery is due, if that is in the future."""
-    if row.current_state in FINISHED or row.current_state in HELD or row.deferred_for:
+    if row.current_state in FINISHED or row.current_state in UNDER_LEASE or row.deferred_for:
         return None
     due = row.next_attempt_at
     return due if due and due > now else None

@@ -27,12 +27,12 @@ from fencepost.deliveries.explanation import (
     describe_trail_row,
     format_time_offset,
 )
-from fencepost.deliveries.states import HELD, Fact, State
+from fencepost.deliveries.states import UNDER_LEASE, Fact, State
 from fencepost.deliveries.timeline import AWAITING_CLAIM_KINDS, Segment, SegmentKind, Timeline
 from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from_event_host
 
 IDLE_SEGMENT_KINDS: Final = frozenset(
-    {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
+    {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.KEPT_BACK, SegmentKind.PARKED}
 )
 _MIN_VISIBLE_WIDTH_PERCENT: Final = (
     0.4  # percent (about three pixels); a narrower bar is hard to see
@@ -332,7 +332,10 @@ def _segment_continues_stage(stage: TimelineStage, segment: Segment) -> bool:
     if segment.kind not in _LEASED_SEGMENT_KINDS or not stage.segments:
         return False
     before = stage.segments[-1][1]
-    return before.kind in AWAITING_CLAIM_KINDS | _LEASED_SEGMENT_KINDS and before.outcome in HELD
+    return (
+        before.kind in AWAITING_CLAIM_KINDS | _LEASED_SEGMENT_KINDS
+        and before.outcome in UNDER_LEASE
+    )
 
 
 def _new_stage_for_segment(timeline: Timeline, segment: Segment) -> TimelineStage:

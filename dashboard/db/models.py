@@ -29,7 +29,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_colu
 
 from fencepost import models
 from fencepost.dashboard.db.pools import NodeRoutingOrmSession, orm_session_scope_key
-from fencepost.deliveries.states import HELD, WAITING, State
+from fencepost.deliveries.states import UNDER_LEASE, WAITING, State
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store.queries import encode_uuid_array
 
@@ -155,7 +155,7 @@ def delivery_state_in(*states: State) -> ColumnElement[bool]:
     condition: ColumnElement[bool] = Delivery.current_state.in_(constants)
     if WAITING.issuperset(states):
         condition &= Delivery.worker_id.is_(None) & Delivery.next_attempt_at.is_not(None)
-    elif HELD.issuperset(states):
+    elif UNDER_LEASE.issuperset(states):
         condition &= Delivery.worker_id.is_not(None)
     elif states == (State.DLQ,):
         condition &= Delivery.dead_at.is_not(None)

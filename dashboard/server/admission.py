@@ -142,7 +142,7 @@ def _current_credential_cache_key() -> bytes:
     return credential_cache_key(text, in_portal=is_portal_request())
 
 
-def _held_slots_exit_stack() -> ExitStack:
+def _taken_slots_exit_stack() -> ExitStack:
     return cast("ExitStack", request.environ.setdefault(_SLOT_EXIT_STACK_ENVIRON_KEY, ExitStack()))
 
 
@@ -154,7 +154,7 @@ def _admit_request() -> None:
         threads = _admission_state().page_threads
         if not threads.acquire(blocking=False):
             raise OverloadedError("Too many requests right now; try again in a few seconds.")
-        _held_slots_exit_stack().callback(threads.release)
+        _taken_slots_exit_stack().callback(threads.release)
     if cached := _admission_state().known.get(_current_credential_cache_key()):
         tenant, may_publish = cached
         _take_quota_slot(tenant, may_publish=may_publish)
@@ -164,7 +164,7 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
     is_publishing = may_publish and request.endpoint in PUBLISHING_ROUTES
     quotas = _admission_state().publishing if is_publishing else _admission_state().pages
     try:
-        _held_slots_exit_stack().enter_context(quotas.hold_slot(tenant))
+        _taken_slots_exit_stack().enter_context(quotas.hold_slot(tenant))
     except QuotaExceededError:
         raise quota_exceeded_error() from None
     request.environ[_HAS_QUOTA_SLOT_KEY] = True
@@ -173,7 +173,7 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
 def _hold_slot_for_download(response: Response) -> Response:
     """Hold the quota slot until a CSV export is fully sent. Live streams have their own limit."""
     if response.mimetype == "text/csv" and response.is_streamed:
-        slots = _held_slots_exit_stack().pop_all()
+        slots = _taken_slots_exit_stack().pop_all()
         response.response = _stream_then_release_slots(response.response, slots)
         # Also stop counting the request as running if its body is never read.
         response.call_on_close(slots.close)
@@ -186,4 +186,4 @@ def _stream_then_release_slots(parts: Iterable[str | bytes], slots: ExitStack) -
 
 
 def _release_quota_slots(_error: BaseException | None) -> None:
-    _held_slots_exit_stack().close()
+    _taken_slots_exit_stack().close()

@@ -23,7 +23,7 @@ from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition, Page
-from fencepost.deliveries.states import HELD, State
+from fencepost.deliveries.states import UNDER_LEASE, State
 from fencepost.models import Delivery, EventRoutingStatus
 from fencepost.store.each_node import earliest_time
 from fencepost.store.history.event_log import EventListFilter, LoggedEvent
@@ -179,7 +179,7 @@ def _log_rows_by_delivery_id(
     lines = {}
     for delivery, label, _, outcome, _ in rows:
         at = cast("datetime", delivery.dead_at) if is_by_entry else delivery.created_at
-        has_response = delivery.last_status and delivery.current_state not in HELD
+        has_response = delivery.last_status and delivery.current_state not in UNDER_LEASE
         text = outcome if has_response else presentation.describe_last_attempt_outcome(delivery)
         lines[delivery.id] = EventLogRow(
             delivery.event_id,

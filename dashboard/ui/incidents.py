@@ -52,7 +52,7 @@ _CLOSED_BADGE: Final = StateStyle("Closed", "quiet", "square")
 _LABEL_BY_PLACE: Final[Mapping[Place, str]] = {
     Place.ARRIVED: "Arrived since",
     Place.WAITING: "Waiting",
-    Place.HELD: "Held back",
+    Place.PAUSED: "Held back",
     Place.DEAD: "Dead letters",
     Place.DISCARDED: "Discarded",
     Place.ERASED: "Erased",
@@ -153,7 +153,7 @@ def account_figures(report: IncidentReport) -> list[AccountFigure]:
     url = None if account.passed_by else delivery_list_url(everything)
     figures = [AccountFigure("touched", "Events affected", touched, url)]
     for place in _LABEL_BY_PLACE:
-        count = getattr(account, place)
+        count = account.count_in(place)
         if count or place in _PLACES_ALWAYS_SHOWN:
             text = presentation.format_capped_count(count, MAX_COUNTED)
             words = label_place(place)
@@ -187,7 +187,7 @@ def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
     """Return the filter that lists the deliveries in one place of an incident's account."""
     account = report.account
     # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
-    if place in {Place.WAITING, Place.HELD, Place.DEAD} and getattr(account, place):
+    if place in {Place.WAITING, Place.PAUSED, Place.DEAD} and account.count_in(place):
         return DeliveryFilter(sub=(report.subscription.id,), account=place)
     # The portal reads only the incident's node, and cannot filter by ``discarded``.
     if place is Place.ERASED and account.erased == account.to_close and not is_portal_request():
@@ -226,7 +226,7 @@ def suggest_next_step(report: IncidentReport) -> NextStepAdvice | None:
 
 def waiting_filter(report: IncidentReport) -> DeliveryFilter | None:
     """Return the filter for a bulk discard of what waits, if any does. The portal has none."""
-    if is_portal_request() or not (report.account.waiting or report.account.held):
+    if is_portal_request() or not (report.account.waiting or report.account.paused):
         return None
     return DeliveryFilter(sub=(report.subscription.id,), state=tuple(sorted(WAITING)))
 

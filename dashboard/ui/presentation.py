@@ -19,7 +19,7 @@ from fencepost.deliveries.explanation import (
     format_sending_limits,
 )
 from fencepost.deliveries.reasons import REASON_BY_CODE, WORDING_BY_WAIT
-from fencepost.deliveries.states import HELD, Fact, State
+from fencepost.deliveries.states import UNDER_LEASE, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import type_test_event_is_sent_as
 from fencepost.health import diagnosis
@@ -284,7 +284,7 @@ TIMELINE_SEGMENT_STYLES: Final[Mapping[SegmentKind, StateStyle]] = {
     SegmentKind.INGEST: StateStyle("receiving", "quiet", "inbox"),
     SegmentKind.WAITING: StateStyle("queued", "quiet", "clock"),
     SegmentKind.SLEEPING: StateStyle("waiting to retry", "warn", "loop"),
-    SegmentKind.HELD: StateStyle("held back", "quiet", "pause"),
+    SegmentKind.KEPT_BACK: StateStyle("held back", "quiet", "pause"),
     SegmentKind.PREPARING: StateStyle("preparing", "busy", "hand"),
     SegmentKind.IN_FLIGHT: StateStyle("in flight", "busy", "arrow"),
     SegmentKind.FENCED: StateStyle("running without its lease", "fenced", "noentry"),
@@ -303,7 +303,7 @@ METRIC_LABELS: Final[Mapping[str, str]] = {
 
 _PORTAL_STATUS_STYLES: Final[Mapping[str, StateStyle]] = {
     **dict.fromkeys(State, StateStyle("Pending", "quiet", "clock")),
-    **dict.fromkeys(HELD, StateStyle("Sending", "busy", "arrow")),
+    **dict.fromkeys(UNDER_LEASE, StateStyle("Sending", "busy", "arrow")),
     State.DELIVERED: StateStyle("Delivered", "quiet", "check"),
     State.DLQ: StateStyle("Failed", "bad", "cross"),
     Fact.FAILED: StateStyle("Retrying", "warn", "loop"),
@@ -313,7 +313,7 @@ _PORTAL_TIMELINE_LABELS: Final = {
     SegmentKind.INGEST: "event created",
     SegmentKind.WAITING: "in our queue",
     SegmentKind.SLEEPING: "retry scheduled",
-    SegmentKind.HELD: "held back",
+    SegmentKind.KEPT_BACK: "held back",
     SegmentKind.PREPARING: "preparing the request",
     SegmentKind.IN_FLIGHT: "waiting for your server",
     SegmentKind.PARKED: "no further attempts",
@@ -448,7 +448,7 @@ def timeline_segment_label(segment: Segment) -> str:
     if label := DEFERRAL_LABELS.get(segment.waited_for or ""):
         return label
     wait = WORDING_BY_WAIT.get(segment.waited_for or "")
-    is_paused = segment.kind is SegmentKind.HELD
+    is_paused = segment.kind is SegmentKind.KEPT_BACK
     if is_portal_request():
         label = "paused" if is_paused else _PORTAL_TIMELINE_LABELS[segment.kind]
         return wait.customer_label if wait else label

@@ -379,7 +379,7 @@ def read_delivery_page_context(delivery_id: UUID, view: DeliveryPageParams) -> d
         "timeline": details.timeline,
         "obstacle": obstacle,
         "refusals": refusals,
-        "is_held": explanation.is_held_by_pause(delivery, about),
+        "waits_for_resume": explanation.waits_for_resume(delivery, about),
         "words": excerpt,
         "actions": _offered_action_buttons(details),
         "causes": _troubleshooting_hints(details) if is_portal_request() else (),

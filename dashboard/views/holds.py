@@ -35,7 +35,7 @@ _MAX_DISCARDS_READ: Final = 100
 def index() -> Response:
     """Show the standing holds, what waits for each, and what may still be sent."""
     rows = [
-        (ops.holds.read_effect(ctx, hold), ops.holds.count_held(ctx, hold))
+        (ops.holds.read_effect(ctx, hold), ops.holds.count_on_hold(ctx, hold))
         for hold in ops.holds.list_standing_holds(ctx)
     ]
     running = ops.bulk.list_running_actions(ctx, Discard, _MAX_DISCARDS_READ)
@@ -91,7 +91,7 @@ def choose_unsent() -> Response:
 def confirm_release(hold_id: str) -> Response:
     """Say what a release would send, and ask for confirmation."""
     hold = ops.holds.get_hold(ctx, parse_path_id(hold_id, "hold"))
-    waiting = ops.holds.count_held(ctx, hold)
+    waiting = ops.holds.count_on_hold(ctx, hold)
     gaps = [] if hold.released_at else ops.holds.list_discard_gaps(ctx, hold)
     return render_page_or_fragment("holds/release.html", hold=hold, waiting=waiting, gaps=gaps)
 

@@ -118,7 +118,7 @@ def index() -> Response:
 @blueprint.get("/overview/waiting")
 @requires_role("viewer")
 def longest_waiting() -> Response:
-    """List the deliveries that have been due the longest, except those that are held."""
+    """List the deliveries that have been due the longest, except those that are paused."""
     period = read_period()
     is_live = bool(names.read_enum_query_param("live", ("", "1")))
     reads = ops.statistics.QueryBatch(ctx, period.effective_tenant)
@@ -480,7 +480,7 @@ def read_overview(
         has_delivered=recent().delivered > 0,
         is_sending=standing.in_flight > 0,
         has_deliveries_on_hold=standing.on_hold > 0,
-        has_paused_deliveries=standing.held > 0,
+        has_paused_deliveries=standing.paused > 0,
         has_backlog=standing.total > 0,
         oldest_due_at=standing.oldest_due_at,
         is_filtered=is_filtered,

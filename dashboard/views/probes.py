@@ -50,6 +50,7 @@ blueprint = Blueprint("health", __name__)
 LATENCY_METRICS_WINDOW: Final = timedelta(minutes=5)  # the time that latency percentiles cover
 # The label is not called "node", because Kubernetes setups already put that on every target.
 NODE_PROMETHEUS_LABEL: Final = "fleet_node"
+_LABEL_BY_PHASE: Final = {"paused": "held"}
 
 COUNTER_HELP_TEXTS: Final = {
     "received": "Deliveries created.",
@@ -262,7 +263,10 @@ def _backlog_and_worker_gauges(status: DatabaseStatus) -> Iterator[Metric]:
         "deliveries",
         f"Deliveries by phase, estimated above {backlog.MAX_EXACT_BACKLOG_SIZE:,}.",
         "doing",
-        {phase: getattr(counts, phase) for phase in backlog.BACKLOG_COUNT_FIELDS},
+        {
+            _LABEL_BY_PHASE.get(phase, phase): getattr(counts, phase)
+            for phase in backlog.BACKLOG_COUNT_FIELDS
+        },
     )
     yield _make_gauge(
         "outbox_events",

@@ -205,7 +205,7 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     health = fill_in_missing_health(healths(), [id_])[id_]
     slowdown = slowdowns().get(id_)
     diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
-    is_limited = _is_held_up_by_limits(subscription, owner, current_backlog.oldest_due_at)
+    is_limited = _is_delayed_by_limits(subscription, owner, current_backlog.oldest_due_at)
     backlog_in_words = ""
     if slowdown or is_limited:
         trend = ops.statistics.query_nodes_and_merge(
@@ -245,7 +245,7 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     }
 
 
-def _is_held_up_by_limits(
+def _is_delayed_by_limits(
     subscription: Subscription, owner: models.Tenant | None, oldest_due_at: datetime | None
 ) -> bool:
     """Return whether ordering or a limit can explain why deliveries are late while workers run."""

@@ -157,7 +157,7 @@ def _render_action_confirmation(
     )
     waiting = None
     if name == "resume":
-        waiting = ops.pauses.count_held_by_subscription(ctx, subscription, until)
+        waiting = ops.pauses.count_paused_by_subscription(ctx, subscription, until)
     return render_page_or_fragment(
         "subscriptions/confirm.html",
         status=422 if fault or until else 200,

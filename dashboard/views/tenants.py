@@ -295,7 +295,7 @@ def _render_action_confirmation(
     saved = _tenant_limits_as_form_values(tenant)
     waiting = None
     if name == "resume":
-        waiting = ops.pauses.count_held_by_tenant(ctx, tenant.id, until)
+        waiting = ops.pauses.count_paused_by_tenant(ctx, tenant.id, until)
     return render_page_or_fragment(
         "tenants/confirm.html",
         waiting=waiting,

@@ -79,7 +79,7 @@ def list_(*, as_json: bool) -> None:
 
 
 def _table_row(db: Session, hold: Hold) -> tuple[object, ...]:
-    waiting = str(ops.holds.count_held(db, hold))
+    waiting = str(ops.holds.count_on_hold(db, hold))
     return hold.id, hold.subject, waiting, hold.started_at, hold.started_by, hold.reason
 
 
@@ -91,7 +91,7 @@ def release(*, hold_id: UUID | None, force: bool, as_json: bool) -> None:
     """Release a hold, and send what waited for it. ID is needed if several stand."""
     with open_session() as db:
         hold = ops.holds.get_hold(db, hold_id) if hold_id else _only_hold(db)
-        waiting = ops.holds.count_held(db, hold)
+        waiting = ops.holds.count_on_hold(db, hold)
         released = ops.holds.release_hold(db, hold.id, force=force)
         others = ops.holds.list_standing_holds(db)
     if as_json:

@@ -114,7 +114,7 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
         click.echo(f"{report.waiting_in_words}\n")
     counts: dict[str, object] = {}
     for place in Place:
-        count = getattr(report.account, place)
+        count = report.account.count_in(place)
         counts[place.replace("_", " ")] = f"over {MAX_COUNTED}" if count > MAX_COUNTED else count
     print_name_value_lines(
         {

@@ -490,7 +490,7 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     """Resume a subscription that is paused or off."""
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        count = partial(ops.pauses.count_held_by_subscription, db, sub)
+        count = partial(ops.pauses.count_paused_by_subscription, db, sub)
         to_discard = ask_to_discard_backlog(db, count, waiting) if sub.is_stopped else None
         resumed = ops.pauses.resume_subscription(
             db, sub.id, discard=bool(to_discard), shown=to_discard, patience=math.inf

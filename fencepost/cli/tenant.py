@@ -269,7 +269,7 @@ def resume(tenant: str, waiting: str | None) -> None:
     """Resume a tenant."""
     with open_session() as db:
         is_paused = store.get_tenant(db.conn, tenant).state == "paused"
-        count = partial(ops.pauses.count_held_by_tenant, db, tenant)
+        count = partial(ops.pauses.count_paused_by_tenant, db, tenant)
         to_discard = ask_to_discard_backlog(db, count, waiting) if is_paused else None
         ops.pauses.resume_tenant(
             db, tenant, discard=bool(to_discard), shown=to_discard, patience=math.inf

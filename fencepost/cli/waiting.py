@@ -29,15 +29,15 @@ def ask_to_discard_backlog(
     """Print how many deliveries are held, and return those that the user wants discarded."""
     now = read_database_time(db.conn)
     account = count_until(now)
-    if account.held or account.is_fan_out_behind:
-        print_to_stderr(account.held_in_words(now))
-    if not account.held:
+    if account.paused or account.is_fan_out_behind:
+        print_to_stderr(account.paused_in_words(now))
+    if not account.paused:
         return None
     if choice is None and sys.stdin.isatty():
         choice = click.prompt(
             "Send or discard", type=_SEND_OR_DISCARD_OPTION_TYPE, default="send", err=True
         )
-    return ops.accounts.Shown(account.held, now) if choice == "discard" else None
+    return ops.accounts.Shown(account.paused, now) if choice == "discard" else None
 
 
 def print_resumed_message(name: str, *, has_discarded: bool) -> None:

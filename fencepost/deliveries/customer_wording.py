@@ -14,7 +14,7 @@ from fencepost.deliveries.explanation import (
     possibly_duplicated_attempts,
 )
 from fencepost.deliveries.reasons import FIXABLE_RELEASE_CODES, reason_for_code
-from fencepost.deliveries.states import HELD, Fact, State
+from fencepost.deliveries.states import UNDER_LEASE, Fact, State
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
 from fencepost.text import escape_to_one_line, format_timestamp
@@ -200,7 +200,7 @@ def explain_delivery_to_customer(
     outcome_rows = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
     last = next(outcome_rows, None)
     result = delivery.last_status, delivery.last_error
-    if delivery.current_state in HELD:
+    if delivery.current_state in UNDER_LEASE:
         state = "It is being sent"
         advice = ""
     elif last is None or timeline.rows[-1].seq < delivery.seq:
@@ -242,7 +242,7 @@ def _describe_next_step(
     state = delivery.current_state
     due = delivery.next_attempt_at
     cases = (
-        (state in HELD, "We are waiting for your server's response."),
+        (state in UNDER_LEASE, "We are waiting for your server's response."),
         (
             context.is_subscription_removed,
             "It cannot be sent again, because the endpoint was removed.",

@@ -368,7 +368,7 @@ def why_not_sendable(context: SendingConditions) -> str | None:
     return None
 
 
-def is_held_by_pause(delivery: Delivery, context: SendingConditions) -> bool:
+def waits_for_resume(delivery: Delivery, context: SendingConditions) -> bool:
     """Return whether the delivery is waiting for a paused subscription or tenant."""
     return context.is_sending_paused and delivery.current_state in WAITING
 
@@ -495,7 +495,8 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
     reported = (
         each
         for each in timeline.segments
-        if each.kind is SegmentKind.HELD or (each.kind is SegmentKind.WAITING and not each.is_open)
+        if each.kind is SegmentKind.KEPT_BACK
+        or (each.kind is SegmentKind.WAITING and not each.is_open)
     )
     waits = group_by(reported, _describe_cause_of_wait)
     for what, segments in sorted(waits.items(), key=lambda item: -_total_duration_ms(item[1])):
@@ -512,7 +513,7 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
 
 
 def _describe_cause_of_wait(segment: Segment) -> str:
-    default = WaitReason.PAUSED if segment.kind is SegmentKind.HELD else WaitReason.WORKER
+    default = WaitReason.PAUSED if segment.kind is SegmentKind.KEPT_BACK else WaitReason.WORKER
     return describe_wait_reason(segment.waited_for or default, of_tenant=segment.is_tenant_wait)
 
 

@@ -80,10 +80,10 @@ UNCONFIRMED_WARNING: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class HeldCount:
+class OnHoldCount:
     """What waits for one hold and no other.
 
-    ``events`` await fan-out. ``behind`` are deliveries that wait in order behind a held one.
+    ``events`` await fan-out. ``behind`` are deliveries that wait in order behind one on hold.
     """
 
     deliveries: int

@@ -13,7 +13,7 @@ class Place(StrEnum):
 
     ARRIVED = "arrived"
     WAITING = "waiting"
-    HELD = "held"
+    PAUSED = "held"
     DEAD = "dead"
     DISCARDED = "discarded"
     ERASED = "erased"

@@ -91,7 +91,7 @@ CAUSES: Final[Mapping[Cause, str]] = MappingProxyType(
 
 
 WAITING: Final = frozenset({State.ENCRYPTED, State.RETRIED})  # can be claimed once due
-HELD: Final = frozenset({State.LEASED, State.ATTEMPTED})
+UNDER_LEASE: Final = frozenset({State.LEASED, State.ATTEMPTED})
 """Under lease. The claim, heartbeat, reaper, CHECK constraint and index all use this set."""
 FINISHED: Final = frozenset({State.DELIVERED, State.DLQ})
 UNFINISHED: Final = tuple(sorted(set(State) - FINISHED))

@@ -19,7 +19,7 @@ class SegmentKind(StrEnum):
     INGEST = "ingest"  # received, not encrypted yet
     WAITING = "waiting"  # due, but no worker has claimed it
     SLEEPING = "sleeping"  # not due yet
-    HELD = "held"  # due, but kept back for one of the HELD_REASONS
+    KEPT_BACK = "held"  # due, but kept back for one of the KEPT_BACK_REASONS
     PREPARING = "preparing"  # leased, no request yet
     IN_FLIGHT = "in_flight"  # the request was sent
     FENCED = "fenced"  # a worker kept running after losing its lease; overlaps other segments
@@ -38,7 +38,7 @@ class WaitReason(StrEnum):
     HOLD = "hold"  # its event type was on hold
 
 
-HELD_REASONS: Final = (WaitReason.PAUSED, WaitReason.ENDPOINT, WaitReason.HOLD)
+KEPT_BACK_REASONS: Final = (WaitReason.PAUSED, WaitReason.ENDPOINT, WaitReason.HOLD)
 """The reasons that keep a delivery out of the queue, so that no worker could have sent it."""
 
 
@@ -106,8 +106,8 @@ def split_time_between_rows(
 
 
 def _kind_for_reason(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
-    is_held = kind is SegmentKind.WAITING and waited_for in HELD_REASONS
-    return SegmentKind.HELD if is_held else kind
+    is_kept_back = kind is SegmentKind.WAITING and waited_for in KEPT_BACK_REASONS
+    return SegmentKind.KEPT_BACK if is_kept_back else kind
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +176,7 @@ _FACT_ROW_STATES: Final = frozenset(Fact)
 _SEGMENT_KINDS_WITH_WORKER: Final = frozenset(
     {SegmentKind.INGEST, SegmentKind.PREPARING, SegmentKind.IN_FLIGHT}
 )
-AWAITING_CLAIM_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
+AWAITING_CLAIM_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.KEPT_BACK})
 _KINDS_WITHOUT_ATTEMPT: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
 
 
@@ -254,7 +254,7 @@ def _add_cause_of_wait(
         return replace(
             segment, waited_for=waited_for, is_tenant_wait="tenant_wait" in (ending.detail or {})
         )
-    is_deferred = segment.kind is SegmentKind.HELD and waited_for != WaitReason.PAUSED
+    is_deferred = segment.kind is SegmentKind.KEPT_BACK and waited_for != WaitReason.PAUSED
     return replace(
         segment, waited_for=waited_for if is_deferred else None, is_tenant_wait=is_tenant_paused
     )

@@ -104,7 +104,7 @@ class Account:
 
     arrived: int = 0
     waiting: int = 0
-    held: int = 0
+    paused: int = 0
     dead: int = 0
     discarded: int = 0
     erased: int = 0
@@ -117,7 +117,7 @@ class Account:
     later_erased: int = 0
     nodes_away: int = 0
     oldest_at: datetime | None = None
-    oldest_held_at: datetime | None = None
+    oldest_paused_at: datetime | None = None
     off_periods: tuple[OffPeriod, ...] = ()
     given_up: tuple[GivenUp, ...] = ()
     expired_before: datetime | None = None
@@ -149,12 +149,12 @@ class Account:
     @property
     def touched(self) -> int:
         """All events of the account."""
-        return sum(getattr(self, place) for place in Place)
+        return sum(self.count_in(place) for place in Place)
 
     @property
     def missing(self) -> int:
         """The events that have not arrived, and still can."""
-        return self.waiting + self.held + self.dead + self.to_fetch
+        return self.waiting + self.paused + self.dead + self.to_fetch
 
     @property
     def sendable(self) -> int:
@@ -185,12 +185,14 @@ class Account:
     @property
     def is_lower_bound(self) -> bool:
         """Whether more events may be missing than were counted."""
-        return self.may_have_more_to_fetch or max(self.waiting, self.held, self.dead) > MAX_COUNTED
+        return (
+            self.may_have_more_to_fetch or max(self.waiting, self.paused, self.dead) > MAX_COUNTED
+        )
 
     @property
     def is_capped(self) -> bool:
         """Whether any count has stopped early, so that the real number may be higher."""
-        return self.is_lower_bound or any(getattr(self, place) > MAX_COUNTED for place in Place)
+        return self.is_lower_bound or any(self.count_in(place) > MAX_COUNTED for place in Place)
 
     @property
     def has_missing(self) -> bool:
@@ -215,21 +217,25 @@ class Account:
         may_be_filtered = has_filter and (self.untried or self.to_fetch)
         return f"up to {events}" if may_be_filtered else events
 
-    def held_in_words(self, now: datetime) -> str:
+    def count_in(self, place: Place) -> int:
+        """Return how many events are in a place."""
+        return int(getattr(self, place.name.lower()))
+
+    def paused_in_words(self, now: datetime) -> str:
         """Say how many events a pause holds, and how old the oldest is."""
         if not self.is_fan_out_behind:
-            return self._count_and_age_of_held(now) or "No event waits."
+            return self._count_and_age_of_paused(now) or "No event waits."
         uncounted = "Events that are not queued yet are not counted, and will be sent in any case."
-        return f"{self._count_and_age_of_held(now)} {uncounted}".lstrip()
+        return f"{self._count_and_age_of_paused(now)} {uncounted}".lstrip()
 
-    def _count_and_age_of_held(self, now: datetime) -> str:
-        if self.oldest_held_at is None:
+    def _count_and_age_of_paused(self, now: datetime) -> str:
+        if self.oldest_paused_at is None:
             return ""
-        age = format_duration((now - self.oldest_held_at).total_seconds() * 1000)
+        age = format_duration((now - self.oldest_paused_at).total_seconds() * 1000)
         hold = f" Even after a resume, {self.on_hold_in_words}." if self.on_hold else ""
-        if self.held == 1:
+        if self.paused == 1:
             return f"1 event has waited for {age}.{hold}"
-        count = f"Over {MAX_COUNTED:,}" if self.held > MAX_COUNTED else f"{self.held:,}"
+        count = f"Over {MAX_COUNTED:,}" if self.paused > MAX_COUNTED else f"{self.paused:,}"
         return f"{count} events wait, the oldest for {age}.{hold}"
 
     def given_up_in_words(self, *, for_customer: bool) -> str:

@@ -31,7 +31,7 @@ class AlertKind(StrEnum):
     SUBSCRIPTION_PAUSED = "subscription.paused"
     SUBSCRIPTION_OFF = "subscription.off"
     TENANT_PAUSED = "tenant.paused"
-    SENDING_HELD = "sending.held"
+    SENDING_ON_HOLD = "sending.held"
     DELIVERIES_BLOCKED = "deliveries.blocked"
     WORKERS_GONE = "workers.gone"
     TRANSACTION_OLD = "transaction.old"
@@ -45,7 +45,7 @@ class AlertKind(StrEnum):
     NODE_STALE = "node.stale"
     NODE_MOVE_STALLED = "node.move_stalled"
     NODE_NO_WORKERS = "node.no_workers"
-    NODE_WAL_HELD = "node.wal_held"
+    NODE_WAL_RETAINED = "node.wal_held"
 
     @property
     def is_about_fleet_node(self) -> bool:
@@ -119,7 +119,7 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
         AlertKind.TENANT_PAUSED: ThresholdRule(
             3600, _NO_DELAY, _NO_DELAY, "Deliveries have waited for {time} because {note}"
         ),
-        AlertKind.SENDING_HELD: ThresholdRule(
+        AlertKind.SENDING_ON_HOLD: ThresholdRule(
             FORGOTTEN_AFTER.total_seconds(),
             _NO_DELAY,
             _NO_DELAY,
@@ -155,7 +155,7 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
             0, _NO_DELAY, _1_MIN, "Node {note} lists a tenant's move that was interrupted"
         ),
         AlertKind.NODE_NO_WORKERS: ThresholdRule(0, _5_MIN, _5_MIN, "Node {note} has no workers"),
-        AlertKind.NODE_WAL_HELD: ThresholdRule(
+        AlertKind.NODE_WAL_RETAINED: ThresholdRule(
             0, _5_MIN, _5_MIN, "The owner keeps {size} of WAL for node {note}"
         ),
     }
@@ -204,7 +204,7 @@ def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[Th
         if hold.is_forgotten(now):
             age = (now - hold.started_at).total_seconds()
             note = f"{hold.subject}, by {hold.started_by} ({hold.reason})"
-            yield ThresholdBreach(AlertKind.SENDING_HELD, hold.id, age, note, hold.started_at)
+            yield ThresholdBreach(AlertKind.SENDING_ON_HOLD, hold.id, age, note, hold.started_at)
 
 
 def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
@@ -261,7 +261,7 @@ class Alert:
         is_about_state = self.kind in {
             AlertKind.SUBSCRIPTION_PAUSED,
             AlertKind.SUBSCRIPTION_OFF,
-            AlertKind.SENDING_HELD,
+            AlertKind.SENDING_ON_HOLD,
         }
         if self.node and is_local and not is_about_state:
             text += f" on node {self.node}"

@@ -146,10 +146,10 @@ def count_lacking_deliveries(
     return {id_: sum((part[id_] for part in parts), Account()) for id_ in subs}
 
 
-def count_held(
+def count_paused(
     ctx: OperationContext, subs: Collection[UUID], tenant: str | None, until: datetime | None
 ) -> Account:
-    """Return what a tenant's subscriptions lack together. A resume sends what is ``held``."""
+    """Return what a tenant's subscriptions lack together. A resume sends what is ``paused``."""
     ask = partial(accounts.is_fan_out_behind, tenant=tenant)
     is_behind = any(ctx.run_on_each_node(ask, ctx.nodes_to_query(tenant)))
     counts = count_lacking_deliveries(ctx, subs, tenant, until=until)

@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.deliveries.discard_gaps import DiscardGap, find_gaps
-from fencepost.deliveries.holds import EVERYTHING, HeldCount, Hold, HoldEffect, check_types
+from fencepost.deliveries.holds import EVERYTHING, Hold, HoldEffect, OnHoldCount, check_types
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import Discard
 from fencepost.operations.bulk import get_merged_actions, list_typos
@@ -107,10 +107,10 @@ def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
     )
 
 
-def count_held(ctx: OperationContext, hold: Hold) -> HeldCount:
+def count_on_hold(ctx: OperationContext, hold: Hold) -> OnHoldCount:
     """Count what a release of this hold would let go."""
-    counts = ctx.run_on_each_node(lambda conn: holds.count_held(conn, hold))
-    return HeldCount(
+    counts = ctx.run_on_each_node(lambda conn: holds.count_on_hold(conn, hold))
+    return OnHoldCount(
         sum(each.deliveries for each in counts),
         sum(each.events for each in counts),
         sum(each.behind for each in counts),

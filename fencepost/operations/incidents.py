@@ -153,10 +153,10 @@ def send_missing_events(
     resumes = report.has_caused_stop
     _require_token_scopes(ctx, ["replays", "subscriptions"] if resumes else ["replays"])
     require_no_more_than_shown(shown, account.missing, account)
-    is_held = report.is_tenant_paused or (
+    is_paused = report.is_tenant_paused or (
         report.subscription.is_stopped and not (resumes and to_resume)
     )
-    if is_held and to_resume is not None:
+    if is_paused and to_resume is not None:
         raise MoreThanShownError("The endpoint has been stopped since. Nothing was changed.")
     if account.to_close and not (account.has_missing or resumes):
         erased = format_count_with_noun(account.to_close, "event")

@@ -53,19 +53,19 @@ def pause_tenant(ctx: OperationContext, tenant: str, *, reason: str | None = Non
         return tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
 
 
-def count_held_by_subscription(
+def count_paused_by_subscription(
     ctx: OperationContext, sub: Subscription, until: datetime | None = None
 ) -> Account:
-    """Return the account of what a subscription lacks. A resume sends what it has as ``held``."""
-    return accounts.count_held(ctx, [sub.id], sub.tenant, until)
+    """Return the account of what a subscription lacks. A resume sends what it has as ``paused``."""
+    return accounts.count_paused(ctx, [sub.id], sub.tenant, until)
 
 
-def count_held_by_tenant(
+def count_paused_by_tenant(
     ctx: OperationContext, tenant: str, until: datetime | None = None
 ) -> Account:
     """Return the same for a tenant, without the subscriptions that are paused or off themselves."""
     active, _ = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
-    return accounts.count_held(ctx, active, tenant, until)
+    return accounts.count_paused(ctx, active, tenant, until)
 
 
 def resume_subscription(
@@ -83,7 +83,7 @@ def resume_subscription(
     if discard or shown:
         ctx.switch_to_owner_node()
         if (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
-            until = _check_held(ctx, shown, partial(count_held_by_subscription, ctx, sub))
+            until = _check_paused(ctx, shown, partial(count_paused_by_subscription, ctx, sub))
             if discard:
                 _discard_backlog(ctx, DeliveryFilter(sub=(id_,), until=until), patience)
     with ctx.audited_transaction("subscription.resume", id_) as (conn, actor):
@@ -105,7 +105,7 @@ def resume_tenant(
     if discard or shown:
         ctx.switch_to_owner_node()
         if tenants.get_tenant(ctx.conn, tenant).state == "paused":
-            until = _check_held(ctx, shown, partial(count_held_by_tenant, ctx, tenant))
+            until = _check_paused(ctx, shown, partial(count_paused_by_tenant, ctx, tenant))
             for subs in _active_subscriptions_in_groups(ctx, tenant) if discard else ():
                 scope = DeliveryFilter(tenant=(tenant,), sub=subs, until=until)
                 _discard_backlog(ctx, scope, patience)
@@ -113,7 +113,7 @@ def resume_tenant(
         return tenants.resume_tenant(conn, tenant, actor=actor)
 
 
-def _check_held(
+def _check_paused(
     ctx: OperationContext, shown: Shown | None, count_until: Callable[[datetime], Account]
 ) -> datetime | None:
     """Check that no more is held than was shown, and return the time up to which that holds."""
@@ -121,7 +121,7 @@ def _check_held(
         return None
     until = shown.until or read_database_time(ctx.conn)
     account = count_until(until)
-    accounts.require_no_more_than_shown(shown, account.held, account)
+    accounts.require_no_more_than_shown(shown, account.paused, account)
     return until
 
 

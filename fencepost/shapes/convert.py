@@ -371,7 +371,9 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
     return {
         **incident_json(story.incident),
         "summary": incident_headline(story, for_customer=for_customer),
-        "account": json_from_attributes(shapes.IncidentAccount, story.account),
+        "account": json_from_attributes(
+            shapes.IncidentAccount, story.account, held=story.account.paused
+        ),
         "timeline": entries,
     }
 
@@ -482,5 +484,5 @@ def refused_row_json(row: RefusedRowSummary) -> shapes.RefusedRow:
 
 def waiting_deliveries_json(account: Account) -> shapes.WaitingDeliveries:
     """Convert the count of deliveries that resuming would send, and the time of the oldest."""
-    oldest_at = account.oldest_held_at
-    return {"count": account.held, "oldest_at": format_rfc3339(oldest_at) if oldest_at else None}
+    oldest_at = account.oldest_paused_at
+    return {"count": account.paused, "oldest_at": format_rfc3339(oldest_at) if oldest_at else None}

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Self
 from uuid import UUID
 
 from fencepost.deliveries.states import State
-from fencepost.deliveries.timeline import HELD_REASONS, SegmentKind, WaitReason
+from fencepost.deliveries.timeline import KEPT_BACK_REASONS, SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 
@@ -37,7 +37,7 @@ class DurationKind(IntEnum):
     WAITING_SLOT = 4
     WAITING_RATE = 5
     WAITING_ORDER = 6
-    HELD = 7
+    PAUSED = 7
     SLEEPING = 8
     PREPARING = 9
     IN_FLIGHT = 10
@@ -58,7 +58,7 @@ DURATION_KIND_BY_WAIT_REASON: Final = MappingProxyType(
         WaitReason.SLOT: DurationKind.WAITING_SLOT,
         WaitReason.RATE: DurationKind.WAITING_RATE,
         WaitReason.ORDER: DurationKind.WAITING_ORDER,
-        WaitReason.PAUSED: DurationKind.HELD,
+        WaitReason.PAUSED: DurationKind.PAUSED,
         WaitReason.ENDPOINT: DurationKind.WAITING_ENDPOINT,
         WaitReason.HOLD: DurationKind.WAITING_HOLD,
     }
@@ -114,7 +114,9 @@ DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
         DurationKind.WAITING_ORDER,
     ),
     SegmentKind.SLEEPING: (DurationKind.SLEEPING,),
-    SegmentKind.HELD: tuple(DURATION_KIND_BY_WAIT_REASON[reason] for reason in HELD_REASONS),
+    SegmentKind.KEPT_BACK: tuple(
+        DURATION_KIND_BY_WAIT_REASON[reason] for reason in KEPT_BACK_REASONS
+    ),
     SegmentKind.PREPARING: (DurationKind.PREPARING,),
     SegmentKind.IN_FLIGHT: (DurationKind.IN_FLIGHT,),
     SegmentKind.PARKED: (DurationKind.PARKED,),

@@ -19,8 +19,8 @@ from fencepost.deliveries.filters import (
     StatusCodeRange,
 )
 from fencepost.deliveries.pagination import KeysetPosition, Page
-from fencepost.deliveries.states import HELD, WAITING, Phase, State
-from fencepost.deliveries.timeline import HELD_REASONS, SEGMENT_KIND_RULES, SegmentKind
+from fencepost.deliveries.states import UNDER_LEASE, WAITING, Phase, State
+from fencepost.deliveries.timeline import KEPT_BACK_REASONS, SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
 from fencepost.store.health import account_conditions
 from fencepost.store.queries import load_named_statements
@@ -40,7 +40,7 @@ _RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.raw_or_renamed_type_condition).for
 )
 _STATE_PREDICATES = (
     (WAITING, _SQL.is_waiting),
-    (HELD, _SQL.is_leased),
+    (UNDER_LEASE, _SQL.is_leased),
     ({State.DLQ}, _SQL.is_dead_letter),
 )
 """The indexed condition that is equivalent to each group of states.
@@ -278,14 +278,14 @@ def _counted_in_rollup_conditions(
 def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
     if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
         return sql.SQL(getattr(_SQL, f"is_counted_as_{statistic}"))
-    is_held = statistic == SegmentKind.HELD
-    kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
+    is_kept_back = statistic == SegmentKind.KEPT_BACK
+    kind = SegmentKind.WAITING if is_kept_back else SegmentKind(statistic)
     rules = [rule for rule in SEGMENT_KIND_RULES if rule.kind is kind]
     return sql.SQL(_SQL.is_counted_in_segment_duration).format(
         states=[str(rule.state) for rule in rules],
         duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")),
-        held_reasons=[str(reason) for reason in HELD_REASONS],
-        is_held=is_held if kind is SegmentKind.WAITING else None,
+        kept_back_reasons=[str(reason) for reason in KEPT_BACK_REASONS],
+        is_kept_back=is_kept_back if kind is SegmentKind.WAITING else None,
     )
 
 

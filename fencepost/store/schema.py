@@ -17,7 +17,15 @@ from typing import Any, cast
 import psycopg
 from psycopg import Connection, sql
 
-from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
+from fencepost.deliveries.states import (
+    FINISHED,
+    INITIAL,
+    UNDER_LEASE,
+    WAITING,
+    Fact,
+    State,
+    legal_moves,
+)
 from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
 from fencepost.store import connections, repairs
@@ -442,15 +450,15 @@ def state_lists() -> bytes:
         moves=_quoted_sql_list(legal_transition_strings()),
         states=_quoted_sql_list(State),
         trail=_quoted_sql_list([*State, *Fact]),
-        held=_quoted_sql_list(HELD),
-        unfinished=_quoted_sql_list(WAITING | HELD),
+        held=_quoted_sql_list(UNDER_LEASE),
+        unfinished=_quoted_sql_list(WAITING | UNDER_LEASE),
     ).encode()
 
 
 def statements() -> Iterator[str]:
     """Yield the DDL of the checks and triggers on deliveries and the trail, for early revisions."""
-    held = _quoted_sql_list(HELD)
-    unfinished = _quoted_sql_list(WAITING | HELD)
+    held = _quoted_sql_list(UNDER_LEASE)
+    unfinished = _quoted_sql_list(WAITING | UNDER_LEASE)
     deliveries = "ALTER TABLE webhook_deliveries"
     checks = {
         "state_known": f"current_state IN ({_quoted_sql_list(State)})",

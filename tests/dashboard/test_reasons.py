@@ -31,7 +31,7 @@ from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import refused_rows
-from fencepost.store.sending.deferrals import defer_held
+from fencepost.store.sending.deferrals import defer_on_hold
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
@@ -114,7 +114,7 @@ def hold(records, sub):
         "INSERT INTO webhook_sending_holds (event_types, reason, started_by, started_at)"
         " VALUES ('{held.*}', 'a trigger says no', 'test', fencepost_now() - interval '1 day')"
     )
-    defer_held(records.conn, [sub.id])
+    defer_on_hold(records.conn, [sub.id])
 
 
 def wait(records, sub):

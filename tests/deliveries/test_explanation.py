@@ -13,7 +13,7 @@ from fencepost.deliveries.explanation import (
     describe_failures_and_delays,
     explain_delivery,
     format_sending_limits,
-    is_held_by_pause,
+    waits_for_resume,
     why_not_sendable,
 )
 from fencepost.deliveries.states import State
@@ -93,8 +93,8 @@ def test_paused_delivery_shows_the_pause_reason_and_waits_for_a_resume() -> None
     assert told.state.endswith("It is held: its subscription is paused (theirs is down).")
     assert told.next == "Attempt 2 is made when it is resumed."
     about = circumstances(0, **more)
-    assert is_held_by_pause(delivery(failed_once().rows), about)
-    assert not is_held_by_pause(delivery(fenced_out().rows), about)
+    assert waits_for_resume(delivery(failed_once().rows), about)
+    assert not waits_for_resume(delivery(fenced_out().rows), about)
 
 
 @pytest.mark.parametrize(

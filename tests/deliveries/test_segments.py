@@ -26,7 +26,7 @@ MOMENTS = st.integers(0, 10**9).map(lambda us: BEGIN + timedelta(microseconds=us
 def test_every_state_has_its_rules() -> None:
     assert {rule.state for rule in SEGMENT_KIND_RULES} == set(State)
     assert set(SegmentKind) - {rule.kind for rule in SEGMENT_KIND_RULES} == {
-        SegmentKind.HELD,  # what a wait becomes when the subscription was paused
+        SegmentKind.KEPT_BACK,  # what a wait becomes when the subscription was paused
         SegmentKind.FENCED,  # a worker's time, not the delivery's
     }
     for state in State:
@@ -55,7 +55,7 @@ def test_segments_cover_the_time_between_rows_without_gaps(
         assert span.begin <= span.end
         slept = span.kind is SegmentKind.SLEEPING
         assert slept == (state in WAITING and due is not None and span.begin < due)
-        if span.kind is SegmentKind.HELD:
+        if span.kind is SegmentKind.KEPT_BACK:
             assert waited_for in {"paused", "endpoint", "hold"}
 
 

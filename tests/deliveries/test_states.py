@@ -10,8 +10,8 @@ from delivery_tables import as_mermaid
 from fencepost.deliveries.states import (
     CAUSES,
     FINISHED,
-    HELD,
     TRANSITIONS,
+    UNDER_LEASE,
     WAITING,
     Cause,
     State,
@@ -27,23 +27,23 @@ def test_every_state_but_the_first_can_be_reached() -> None:
 
 
 def test_waiting_held_and_finished_do_not_overlap_and_leave_only_received() -> None:
-    assert not WAITING & HELD
+    assert not WAITING & UNDER_LEASE
     assert not WAITING & FINISHED
-    assert not HELD & FINISHED
-    assert set(State) - WAITING - HELD - FINISHED == {State.RECEIVED}
+    assert not UNDER_LEASE & FINISHED
+    assert set(State) - WAITING - UNDER_LEASE - FINISHED == {State.RECEIVED}
 
 
 def test_only_a_claim_leads_into_the_held_states() -> None:
     ways_in = {
         (origin, cause)
         for (origin, cause), found in TRANSITIONS.items()
-        if found.to in HELD and origin not in HELD
+        if found.to in UNDER_LEASE and origin not in UNDER_LEASE
     }
     assert ways_in == {(State.ENCRYPTED, Cause.CLAIM), (State.RETRIED, Cause.CLAIM)}
 
 
 def test_every_held_state_can_expire_so_that_no_crash_strands_a_delivery() -> None:
-    for held in HELD:
+    for held in UNDER_LEASE:
         assert {Cause.EXPIRE, Cause.ABANDON} <= causes_from(held)
 
 

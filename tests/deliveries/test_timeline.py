@@ -132,10 +132,10 @@ def test_row_without_a_due_time_uses_that_of_the_delivery() -> None:
 def test_wait_during_a_pause_is_a_held_segment() -> None:
     trail = taken_in()
     assert trail.build(500).segments[-1].kind is SegmentKind.WAITING
-    assert trail.build(500, is_paused=True).segments[-1].kind is SegmentKind.HELD
+    assert trail.build(500, is_paused=True).segments[-1].kind is SegmentKind.KEPT_BACK
     trail.add(900, "LEASED", "a", 1, waited_for="paused")
     kinds = [segment.kind for segment in trail.build(950, is_paused=False).segments]
-    assert kinds == [SegmentKind.INGEST, SegmentKind.HELD, SegmentKind.PREPARING]
+    assert kinds == [SegmentKind.INGEST, SegmentKind.KEPT_BACK, SegmentKind.PREPARING]
 
 
 def test_waiting_segment_gets_its_reason_once_leased() -> None:

@@ -245,7 +245,7 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
     AlertKind.QUEUE_OLD: waits,
     AlertKind.SUBSCRIPTION_PAUSED: paused,
     AlertKind.TENANT_PAUSED: paused_tenant,
-    AlertKind.SENDING_HELD: forgotten_hold,
+    AlertKind.SENDING_ON_HOLD: forgotten_hold,
     AlertKind.DELIVERIES_BLOCKED: keyless,
     AlertKind.CLOCK_WRONG: wrong_clock,
     AlertKind.JOB_FAILING: failing_job,
@@ -291,7 +291,7 @@ def test_lasting_problem_opens_one_alert_that_closes_on_recovery(
         faults = forgotten_session(db_url)
     else:
         faults = TROUBLES[kind](watch.conn, sub, "invoice.paid")
-    if kind in (AlertKind.TENANT_PAUSED, AlertKind.SENDING_HELD):
+    if kind in (AlertKind.TENANT_PAUSED, AlertKind.SENDING_ON_HOLD):
         assert of_kind(watch.look(1, faults)) == []
         watch.wait(RULE_BY_ALERT_KIND[kind].least - 60)
     minutes = RULE_BY_ALERT_KIND[kind].opens_after // timedelta(minutes=1)

@@ -146,7 +146,10 @@ def test_stop_by_a_410_under_0_5_0_is_kept_and_notified_once(
         assert causes == [("gone",)]
         by_sub = {each.subscription_id: each for each in found}
         lacks = [accounts.read_account(db, by_sub[sub], keep=KEEP) for sub in (off, paused)]
-        assert [(each.dead, each.held, each.passed_by) for each in lacks] == [(1, 0, 1), (1, 1, 0)]
+        assert [(each.dead, each.paused, each.passed_by) for each in lacks] == [
+            (1, 0, 1),
+            (1, 1, 0),
+        ]
         assert told(db, keyring) == [("off", "off"), ("paused", "gone")]
 
 

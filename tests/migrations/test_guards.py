@@ -13,7 +13,7 @@ import pytest
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.states import FINISHED, HELD, WAITING, Fact, State, legal_moves
+from fencepost.deliveries.states import FINISHED, UNDER_LEASE, WAITING, Fact, State, legal_moves
 from fencepost.store import schema
 
 DELIVERY = """
@@ -78,8 +78,8 @@ def _move(conn: Connection[Any], id_: UUID, at: State, to: State, rows: int) -> 
             "rows": rows,
             "token": int(to is State.LEASED and at is not State.LEASED),
             "attempt": int(to is State.ATTEMPTED and at is not State.ATTEMPTED),
-            "held": to in HELD,
-            "unfinished": to in WAITING | HELD,
+            "held": to in UNDER_LEASE,
+            "unfinished": to in WAITING | UNDER_LEASE,
             "dead": to is State.DLQ,
         },
     )
@@ -272,8 +272,8 @@ def test_guards_cannot_be_switched_off_by_a_replication_role(owner: Connection[A
         ("moves", "webhook_deliveries_legal_move", schema.legal_transition_strings()),
         ("all", "state_known", State),
         ("trail", "trail_state_known", {*State, *Fact}),
-        ("held", "held_has_lease", HELD),
-        ("unfinished", "unfinished_has_due", WAITING | HELD),
+        ("held", "held_has_lease", UNDER_LEASE),
+        ("unfinished", "unfinished_has_due", WAITING | UNDER_LEASE),
     ],
 )
 def test_state_lists_in_the_database_match_those_in_python(owner, name, guard, expected):

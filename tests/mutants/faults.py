@@ -326,7 +326,7 @@ FAULTS: Final = [
     Fault(
         "a resume discards more than its dialog showed",
         "fencepost/operations/pauses.py",
-        "accounts.require_no_more_than_shown(shown, account.held, account)",
+        "accounts.require_no_more_than_shown(shown, account.paused, account)",
         "pass",
         (HISTORIES,),
     ),
@@ -629,7 +629,7 @@ FAULTS: Final = [
     Fault(
         "waiting for an endpoint counts as waiting for a worker",
         "fencepost/deliveries/timeline.py",
-        "waited_for in HELD_REASONS",
+        "waited_for in KEPT_BACK_REASONS",
         "waited_for == WaitReason.PAUSED",
         ("tests/dashboard/views/test_deferrals.py",),
     ),

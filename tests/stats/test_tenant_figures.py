@@ -46,7 +46,7 @@ def test_paused_tenant_has_no_queue_alert_but_its_paused_subscription_alerts(rec
     records.conn.execute("UPDATE webhook_tenants SET paused_reason = 'unpaid', paused_at = now()")
     assert AlertKind.QUEUE_OLD not in kinds()
     standing = backlog.read_backlog(records.conn)
-    assert (standing.held, standing.oldest_due_at) == (1, None)
+    assert (standing.paused, standing.oldest_due_at) == (1, None)
     records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now(),"
         " stop_cause = 'operator'"

@@ -99,9 +99,9 @@ def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[
         yield problem("replication", message, f"read its server's log, or {fix}")
     elif health.status:
         yield ok("replication", "its copies are up to date")
-    if held := problems.get(NodeProblemKind.WAL_HELD):
+    if retained := problems.get(NodeProblemKind.WAL_RETAINED):
         fix = f"bring it back, or give it up: fencepost node leave {health.node.name} --lost"
-        yield warning("replication", f"it {held}", fix)
+        yield warning("replication", f"it {retained}", fix)
 
 
 def _compare_revision_limits_clock(

@@ -43,7 +43,7 @@ ADVICE_BY_PROBLEM: Final = {
     NodeProblemKind.NO_WORKERS: (
         "Nothing on it is delivered. Start `fencepost worker` with its address."
     ),
-    NodeProblemKind.WAL_HELD: (
+    NodeProblemKind.WAL_RETAINED: (
         "The owner's disk fills until it catches up. Bring it back, or remove it with"
         " `fencepost node leave`."
     ),

@@ -18,8 +18,8 @@ SELECT format(statement, current_user, current_database())
         %(is_owner)s OR pg_has_role(to_regrole('pg_create_subscription'), 'USAGE')),
        -- PostgreSQL 15 has no pg_create_subscription, so subscribing needs a superuser there.
        ('ALTER ROLE %%I SUPERUSER', %(is_owner)s OR to_regrole('pg_create_subscription') IS NOT NULL)
-       ) AS rights(statement, is_held)
- WHERE me.rolname = current_user AND NOT me.rolsuper AND NOT is_held
+       ) AS rights(statement, is_granted)
+ WHERE me.rolname = current_user AND NOT me.rolsuper AND NOT is_granted
 
 -- name: set_replica_role
 SET LOCAL session_replication_role = replica

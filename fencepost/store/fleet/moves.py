@@ -267,7 +267,7 @@ class TenantMover:
             for unfinished in list_unfinished_moves(self.owner_connection, tenant):
                 yield from self._finish_or_undo_move(unfinished)
 
-    def check_lock_still_held(self) -> None:
+    def check_lock_is_ours(self) -> None:
         """Raise if the move's lock was lost, since another process may then have taken over."""
         self._connections[self.fleet.owner.name, "lock"].execute("SELECT")
 
@@ -315,13 +315,13 @@ class TenantMover:
 
     def _record_and_run_move(self, transfer: SingleTenantMove) -> Iterator[SingleTenantMove]:
         self.owner_connection.execute(_SQL.record_move, transfer.params)
-        for phase in transfer.run_remaining_steps(self.check_lock_still_held):
+        for phase in transfer.run_remaining_steps(self.check_lock_is_ours):
             transfer.phase = phase
             yield transfer
             # Do not abort after the old node has stopped accepting the tenant's events and before
             # the new node has started: neither would accept them.
             if phase is not MovePhase.SWITCHING:
-                self.check_lock_still_held()
+                self.check_lock_is_ours()
         if transfer.source not in self._cleaned_source_nodes:
             self._cleaned_source_nodes.add(transfer.source)
             with _move_step_transaction(self.connection_to_node(transfer.source)) as source:
@@ -601,7 +601,7 @@ class SingleTenantMove:
                     target.execute(_SQL.start_sending, self.params)
                 target.execute(_SQL.delete_orphaned_idempotency_keys, self.params)
         except (psycopg.OperationalError, DatabaseUnavailableError):
-            self._mover.check_lock_still_held()
+            self._mover.check_lock_is_ours()
             if self.is_source_refusing_events():
                 self.reopen_source_node()
             raise
@@ -685,10 +685,10 @@ class SingleTenantMove:
         params = {"events": encode_uuid_array(events)}
         while True:
             with source.transaction():
-                ((_, locked, deliveries, is_held),) = source.execute(
+                ((_, locked, deliveries, is_leased),) = source.execute(
                     _SQL.lock_events_and_deliveries, params
                 )
-                if not is_held:
+                if not is_leased:
                     return {"events": locked, "deliveries": deliveries}
                 raise psycopg.Rollback
 

@@ -89,7 +89,7 @@ class NodeProblemKind(StrEnum):
     STALE = "stale"
     MOVE_STALLED = "move_stalled"
     NO_WORKERS = "no_workers"
-    WAL_HELD = "wal_held"
+    WAL_RETAINED = "wal_held"
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class NodeHealth:
         if slot and slot.spare_bytes:
             max_wal_bytes = min(max_wal_bytes, slot.spare_bytes)
         if slot and slot.wal_bytes > max_wal_bytes:
-            problems[NodeProblemKind.WAL_HELD] = (
+            problems[NodeProblemKind.WAL_RETAINED] = (
                 f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
             )
         return problems

@@ -26,7 +26,7 @@ _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     None: LACKING + HISTORY,
     Place.ARRIVED: ("has_arrived_late", "has_arrived_by_replay"),
     Place.WAITING: ("is_queued", "is_leased"),
-    Place.HELD: ("is_queued",),
+    Place.PAUSED: ("is_queued",),
     Place.DEAD: ("is_dead_letter",),
     Place.DISCARDED: ("was_discarded_in_incident",),
     Place.ERASED: ("is_queued", "is_dead_letter", "was_discarded_in_incident"),

@@ -120,7 +120,7 @@ def is_stranded_here(conn: Connection[Any], incident: Incident, since: datetime)
     may_grow = may_more_have_passed_by(conn, sub)
     lacks = count_lacking_deliveries(conn, [sub], maximum=1)[sub]
     periods = read_off_periods(conn, sub, since, incident.settled_at, maximum=None)
-    return bool(may_grow or lacks.held or replace(lacks, off_periods=periods).stranded)
+    return bool(may_grow or lacks.paused or replace(lacks, off_periods=periods).stranded)
 
 
 def read_account(

@@ -116,7 +116,7 @@ SELECT o.id, c.*
  CROSS JOIN LATERAL (
        SELECT count(*) FILTER (WHERE d.place = 'arrived') AS arrived,
               count(*) FILTER (WHERE d.place = 'waiting') AS waiting,
-              count(*) FILTER (WHERE d.place = 'held') AS held,
+              count(*) FILTER (WHERE d.place = 'held') AS paused,
               count(*) FILTER (WHERE d.place = 'dead') AS dead,
               count(*) FILTER (WHERE d.place = 'discarded') AS discarded,
               count(*) FILTER (WHERE d.place = 'erased') AS erased,
@@ -127,7 +127,7 @@ SELECT o.id, c.*
               count(*) FILTER (WHERE (d.is_on_hold OR d.awaits_probe)
                                  AND d.place IN ('waiting', 'held', 'dead')) AS staying,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
-              min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_held_at
+              min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_paused_at
          FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
                       {is_on_hold} AS is_on_hold,
                       d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe

@@ -139,7 +139,7 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
 
 
 def _wal_bytes_or_lag_seconds(health: NodeHealth, problem: NodeProblemKind) -> float:
-    if problem is NodeProblemKind.WAL_HELD and health.slot:
+    if problem is NodeProblemKind.WAL_RETAINED and health.slot:
         return float(health.slot.wal_bytes)
     if problem is NodeProblemKind.STALE and health.status:
         return health.status.mark_age or 0.0
@@ -231,7 +231,7 @@ def _with_fleet_node_name(alert: Alert, this_node: str | None) -> Alert:
 
 
 def _alert_from_row(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row
-    has_other_id = kind in {AlertKind.DELIVERIES_BLOCKED, AlertKind.SENDING_HELD}
+    has_other_id = kind in {AlertKind.DELIVERIES_BLOCKED, AlertKind.SENDING_ON_HOLD}
     if has_other_id or AlertKind(kind).is_about_source:
         columns["subscription_id"] = None
     return Alert(kind=AlertKind(kind), **columns)

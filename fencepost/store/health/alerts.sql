@@ -57,7 +57,7 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
 -- name: check_queue_old
 -- The age of the oldest event that awaits fan-out, or of the oldest due delivery in a live lane.
 -- Replays, paused subscriptions and paused tenants wait on purpose, so they do not count.
--- Nor do an ordered subscription's deliveries that wait behind a held event.
+-- Nor do an ordered subscription's deliveries that wait behind an event on hold.
 -- A skip scan finds the first delivery of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),

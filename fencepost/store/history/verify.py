@@ -18,7 +18,7 @@ import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
-from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
+from fencepost.deliveries.states import FINISHED, TRANSITIONS, UNDER_LEASE, Fact
 from fencepost.ids import uuid7
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
@@ -105,7 +105,7 @@ def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[RuleViolati
     )  # fmt: skip
     params = {
         "facts": list(Fact),
-        "held": list(HELD),
+        "leased": list(UNDER_LEASE),
         "finished": list(FINISHED),
         "moves": [">".join((origin, *move.rows)) for (origin, _), move in TRANSITIONS.items()],
     }

@@ -110,7 +110,7 @@ SELECT c.delivery_id, c.seq, c.said_before ->> 'due_at' AS due_at, c.created_at 
 -- a delivery has a lease exactly while a worker holds it
 SELECT c.delivery_id, c.current_state, c.worker_id, c.lease_expires_at
   FROM compared c
- WHERE (c.current_state = ANY (%(held)s)) <> (c.worker_id IS NOT NULL)
+ WHERE (c.current_state = ANY (%(leased)s)) <> (c.worker_id IS NOT NULL)
     OR (c.worker_id IS NULL) <> (c.lease_expires_at IS NULL)
 
 -- name: delivery_attempts

@@ -31,7 +31,7 @@ class AcceptedEnvironments:
     Attributes:
         is_open: the original database still accepts new environments, as after an upgrade.
         is_accepted: a worker of environment ``name`` may send.
-        held: the environments of the running workers that may not send.
+        wrong_environments: the environments of the running workers that may not send.
         is_sending: a worker that may send is running on this database, not just on its original.
     """
 
@@ -40,14 +40,14 @@ class AcceptedEnvironments:
     is_open: bool
     is_detached: bool
     is_accepted: bool
-    held: Sequence[str]
+    wrong_environments: Sequence[str]
     is_sending: bool
 
     @property
     def mismatch_message(self) -> str | None:
         """Why workers are not allowed to send, or None if they are."""
-        if self.held:
-            return explain_environment_mismatch(self.held[0], self.names)
+        if self.wrong_environments:
+            return explain_environment_mismatch(self.wrong_environments[0], self.names)
         if self.is_accepted or self.is_sending:
             return None
         return explain_environment_mismatch(self.name, self.names)

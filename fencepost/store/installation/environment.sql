@@ -4,7 +4,9 @@
 SELECT webhook_join_environment(%(name)s)
 
 -- name: read_accepted_environments
-SELECT %(name)s::text AS name, e.* FROM webhook_read_environment(%(name)s, %(silence)s) e
+SELECT %(name)s::text AS name, e.names, e.is_open, e.is_detached, e.is_accepted, e.held AS wrong_environments,
+       e.is_sending
+  FROM webhook_read_environment(%(name)s, %(silence)s) e
 
 -- name: accept_environment
 UPDATE webhook_environment e

@@ -31,7 +31,7 @@ SELECT CASE WHEN (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY i
 
 -- name: expired_rows_query
 SELECT * FROM {table} o
- WHERE o.id = ANY (%(ids)s::bigint[]) AND {is_relayed_and_kept} AND (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE
+ WHERE o.id = ANY (%(ids)s::bigint[]) AND {is_relayed_and_kept} AND (o.tenant = ANY (%(blocked)s::text[])) IS NOT TRUE
 
 -- name: delete_rows
 DELETE FROM {table}

@@ -233,8 +233,8 @@ def renew_source_leases(
     figures = [
         {
             "place": place,
-            "id": str(held.source_id),
-            "token": held.fencing_token,
+            "id": str(each.source_id),
+            "token": each.fencing_token,
             "backlog": status.backlog,
             "lag": status.lag,
             "read_ago": status.read_ago,
@@ -245,7 +245,7 @@ def renew_source_leases(
             "shared_ago": status.shared_ago,
             "backoff": 0 if lease else status.backoff,
         }
-        for place, (held, status) in enumerate(reports, 1)
+        for place, (each, status) in enumerate(reports, 1)
     ]
     # Texts go in arrays, where characters that the database's encoding lacks are replaced.
     problems = [status.problem and escape_to_one_line(status.problem) for _, status in reports]

@@ -141,7 +141,7 @@ picked AS MATERIALIZED (
      ORDER BY l.place
      LIMIT %(limit)s
 ),
-held AS MATERIALIZED (
+locked_events AS MATERIALIZED (
     SELECT e.*, p.behind, row_number() OVER (ORDER BY p.place) AS n
       FROM picked p
      CROSS JOIN LATERAL (SELECT e.id, e.event_type, e.node, e.sealed_by, e.created_at, e.erased_at
@@ -157,14 +157,14 @@ earlier AS MATERIALIZED (
               FROM (SELECT d.position FROM webhook_deliveries d
                      WHERE (SELECT ordered FROM s) AND d.subscription_id >= %(subscription_id)s
                        AND (d.subscription_id, d.id)
-                           < (%(subscription_id)s, (SELECT fencepost_uuid7_floor(min(created_at)) FROM held))
+                           < (%(subscription_id)s, (SELECT fencepost_uuid7_floor(min(created_at)) FROM locked_events))
                      ORDER BY d.subscription_id DESC, d.id DESC LIMIT %(looks)s) d),
            (SELECT d.position FROM webhook_deliveries d
              WHERE d.replay_id BETWEEN %(replay_id)s AND %(replay_id)s
              ORDER BY d.replay_id DESC, d.id DESC LIMIT 1)) AS position
 ),
 new AS MATERIALIZED (
-    SELECT h.*, (ARRAY(SELECT fencepost_uuid7(t.now) FROM held CROSS JOIN t ORDER BY 1))[h.n] AS delivery_id FROM held h
+    SELECT h.*, (ARRAY(SELECT fencepost_uuid7(t.now) FROM locked_events CROSS JOIN t ORDER BY 1))[h.n] AS delivery_id FROM locked_events h
 ),
 made AS (
     INSERT INTO webhook_deliveries

@@ -51,10 +51,10 @@ def wake_after_pause(conn: Connection[Any], subs: Collection[UUID]) -> None:
     _review(conn, _list_ids(conn, _SQL.list_retries_to_wake_after_pause, params))
 
 
-def defer_held(conn: Connection[Any], subs: Collection[UUID]) -> int:
+def defer_on_hold(conn: Connection[Any], subs: Collection[UUID]) -> int:
     """Defer a batch of these subscriptions' deliveries that are on hold. Return how many."""
     return _review(
-        conn, _list_ids(conn, _SQL.list_held_deliveries_to_defer, {"subs": encode_uuid_array(subs)})
+        conn, _list_ids(conn, _SQL.list_on_hold_to_defer, {"subs": encode_uuid_array(subs)})
     )
 
 

@@ -7,9 +7,9 @@
 -- "due_at" is a delivery's due time without a deferral, "start_at" the start of its three-day retry window,
 -- and "counted_to" the time up to which that window has been used.
 WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now, webhook_held_types() AS held_types),
+t AS MATERIALIZED (SELECT fencepost_now() AS now, webhook_held_types() AS types_on_hold),
 locked AS MATERIALIZED (
-    SELECT l.*, i.n, t.now, webhook_reason_to_defer(l.subscription_id, l.event_type, t.held_types) AS reason
+    SELECT l.*, i.n, t.now, webhook_reason_to_defer(l.subscription_id, l.event_type, t.types_on_hold) AS reason
       FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS i(id, n)
      CROSS JOIN t
      CROSS JOIN LATERAL (
@@ -122,7 +122,7 @@ SELECT d.id
           AND d.next_attempt_at = d.deferred_until AND d.deferred_from IS NULL
         ORDER BY d.next_attempt_at DESC LIMIT %(batch)s) d
 
--- name: list_held_deliveries_to_defer
+-- name: list_on_hold_to_defer
 -- These subscriptions' deliveries that are on hold, and not deferred for it yet.
 SELECT d.id
   FROM unnest(%(subs)s::uuid[]) AS s(id)

@@ -202,7 +202,7 @@ def try_lock_fan_out(conn: Connection[Any]) -> bool:
 def read_outbox(
     conn: Connection[Any], max_rows: int, *, max_bytes: int | None = None, lock: bool = False
 ) -> list[OutboxRow]:
-    """Return the oldest outbox rows, except those that are held or set aside after an error.
+    """Return the oldest outbox rows, except those under embargo or set aside after an error.
 
     A payload above ``max_bytes`` is left for ``load_large_payloads``. With ``lock``, rows that
     another session has locked are skipped. That preserves the order only under the fan-out lock.
@@ -300,8 +300,8 @@ class FanOutLeaseLimits:
         """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
         capacity = self.room
         rooms = dict(capacity.shares)
-        for id_, held in capacity.held.items():
-            rooms[id_] = rooms.get(id_, capacity.share) - held
+        for id_, open_requests in capacity.open_requests.items():
+            rooms[id_] = rooms.get(id_, capacity.share) - open_requests
         # An event makes at most one delivery for a subscription, so more room changes nothing.
         if events <= capacity.share:
             rooms = {id_: room for id_, room in rooms.items() if room < events}

@@ -22,7 +22,7 @@ SELECT setval('webhook_asleep_until', 0);
 -- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
 WITH {embargoed_tenants_cte}
 SELECT EXISTS (SELECT FROM webhook_outboxes o
-                WHERE o.id >= (SELECT first_id FROM held) AND {can_fan_out_event(o.tenant)}) AS is_waiting,
+                WHERE o.id >= (SELECT first_id FROM embargoed) AND {can_fan_out_event(o.tenant)}) AS is_waiting,
        (SELECT s.last_value > date_part('epoch', fencepost_now()) FROM webhook_asleep_until s) AS is_marked,
        pg_sequence_last_value('webhook_silent_commits') AS last_silent,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
@@ -44,9 +44,9 @@ SELECT r.place, r.subscription_id, r.tenant, r.filter FROM webhook_recipients(%(
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, {short_lock_timeout};
 
 -- name: embargoed_tenants_cte
--- On a node of a fleet, a tenant's events are held until the edits that concern the tenant have reached the node.
--- Scans of the outbox start at the first event that is not held.
-held AS MATERIALIZED (
+-- On a node of a fleet, a tenant's events are embargoed until the edits that concern the tenant have reached the node.
+-- Scans of the outbox start at the first event that is not embargoed.
+embargoed AS MATERIALIZED (
     SELECT h.tenants,
            CASE h.tenants WHEN '{}' THEN 0 ELSE webhook_first_unheld() END AS first_id,
            CASE h.tenants WHEN '{}' THEN 0 ELSE webhook_first_unheld_without_tenant() END AS first_id_without_tenant
@@ -54,10 +54,10 @@ held AS MATERIALIZED (
 )
 
 -- name: can_fan_out_event(tenant)
--- Whether an event is neither set aside after an error nor held for a configuration edit.
--- Fencepost's own alerts are never held, since they may be reporting the hold.
+-- Whether an event is neither set aside after an error nor embargoed for a configuration edit.
+-- Fencepost's own alerts are never embargoed, since they may be reporting the embargo.
 o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
-AND (NOT (SELECT tenants FROM held) && ARRAY[coalesce({tenant}, ''), '*']
+AND (NOT (SELECT tenants FROM embargoed) && ARRAY[coalesce({tenant}, ''), '*']
      OR {tenant} IS NULL
         AND (SELECT {is_own_type(a.event_type)} FROM webhook_events a WHERE a.id = o.event_id))
 
@@ -102,10 +102,10 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
 -- name: read_outbox
 WITH {embargoed_tenants_cte},
 chosen AS (
-    SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM held)
+    SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
                     ORDER BY o.id LIMIT %(batch)s {lock}) o
     UNION ALL
-    SELECT * FROM ({ready_tenant_outbox_rows} AND o.id >= (SELECT first_id FROM held)
+    SELECT * FROM ({ready_tenant_outbox_rows} AND o.id >= (SELECT first_id FROM embargoed)
                     ORDER BY o.id LIMIT %(batch)s {lock}) o
      ORDER BY id
      LIMIT %(batch)s
@@ -151,13 +151,13 @@ turns AS MATERIALIZED (
          CROSS JOIN LATERAL (
                {ready_tenant_outbox_rows} AND o.tenant BETWEEN t.tenant AND t.tenant
                 ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
-         WHERE t.n > 0 AND t.tenant <> ALL ((SELECT tenants FROM held)::text[])
+         WHERE t.n > 0 AND t.tenant <> ALL ((SELECT tenants FROM embargoed)::text[])
         UNION ALL
-        (SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM held)
+        (SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
                          ORDER BY o.id LIMIT (SELECT size FROM share) {lock}) o
          UNION ALL
          SELECT * FROM ({ready_tenant_outbox_rows} AND o.tenant IS NULL
-                        AND o.id >= (SELECT first_id_without_tenant FROM held)
+                        AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
                          ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
           ORDER BY id LIMIT (SELECT size FROM share))
         OFFSET 0) o
@@ -168,10 +168,10 @@ batch AS MATERIALIZED (SELECT unnest(%(known)s::bigint[] || ARRAY(SELECT id FROM
 chosen AS (
     SELECT * FROM turns
     UNION ALL
-    (SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM held)
+    (SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
                        AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
      UNION ALL
-     SELECT * FROM ({ready_tenant_outbox_rows} AND o.id >= (SELECT first_id FROM held)
+     SELECT * FROM ({ready_tenant_outbox_rows} AND o.id >= (SELECT first_id FROM embargoed)
                        AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
       ORDER BY id LIMIT %(ahead)s)
 )

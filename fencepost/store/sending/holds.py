@@ -10,7 +10,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.errors import LockNotAvailable
 
-from fencepost.deliveries.holds import EVERYTHING, MAX_STANDING, HeldCount, Hold
+from fencepost.deliveries.holds import EVERYTHING, MAX_STANDING, Hold, OnHoldCount
 from fencepost.errors import ConflictError
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value, read_database_time
@@ -100,7 +100,7 @@ def list_discard_ids(conn: Connection[Any], hold: Hold | None) -> list[UUID]:
     return fetch_column(conn, _SQL.list_discard_ids, {"start": hold and hold.started_at})
 
 
-def count_held(conn: Connection[Any], hold: Hold) -> HeldCount:
+def count_on_hold(conn: Connection[Any], hold: Hold) -> OnHoldCount:
     """Count what waits for this hold and no other."""
     others = [each for each in list_holds(conn) if each.id != hold.id]
     params = {
@@ -108,4 +108,4 @@ def count_held(conn: Connection[Any], hold: Hold) -> HeldCount:
         "other_types": [glob for each in others for glob in each.event_types],
         "limit": _MAX_ROWS_READ,
     }
-    return fetch_all(conn, HeldCount, _SQL.count_held, params)[0]
+    return fetch_all(conn, OnHoldCount, _SQL.count_on_hold, params)[0]

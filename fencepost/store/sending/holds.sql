@@ -32,7 +32,7 @@ SELECT id FROM webhook_discard_rules
  ORDER BY state = 'DRAFT', id DESC
  LIMIT 200
 
--- name: count_held
+-- name: count_on_hold
 -- Deliveries that are deferred for a hold are read separately, so that no other backlog uses up their limit.
 -- Events that are about to be discarded are not counted.
 WITH
@@ -69,11 +69,11 @@ in_order AS (
 ),
 counted AS (
     SELECT place, count(*) = %(limit)s AS is_capped,
-           count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS held
+           count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS on_hold
       FROM judged GROUP BY place
 )
-SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,
-       coalesce(sum(held) FILTER (WHERE place = 'outbox'), 0)::bigint AS events,
+SELECT coalesce(sum(on_hold) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,
+       coalesce(sum(on_hold) FILTER (WHERE place = 'outbox'), 0)::bigint AS events,
        (SELECT count(*) FROM in_order WHERE is_behind) AS behind,
        bool_or(is_capped) IS TRUE AS is_capped
   FROM counted

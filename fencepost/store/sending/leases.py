@@ -138,7 +138,7 @@ class FreeWorkerCapacity:
 
     Attributes:
         share: how many slots a subscription may use, unless it has its own entry in ``shares``.
-        held: this worker's open requests by subscription, apart from tests.
+        open_requests: this worker's open requests by subscription, apart from tests.
         waited: why (``slot``, ``rate``, ``order``) and when a subscription or tenant last waited.
         slots_full_at: when all slots were last in use, if ever.
         free: the number of free slots. A claim keeps some of them for tenants that come later,
@@ -153,7 +153,7 @@ class FreeWorkerCapacity:
     slots: int
     share: int
     shares: Mapping[UUID, int] = field(default_factory=dict)
-    held: Mapping[UUID, int] = field(default_factory=dict)
+    open_requests: Mapping[UUID, int] = field(default_factory=dict)
     waited: Mapping[SubscriptionOrTenantId, tuple[str, datetime]] = field(default_factory=dict)
     slots_full_at: datetime | None = None
     takes_replays: bool = True
@@ -185,7 +185,7 @@ class ClaimResult:
         needed: how many turns it took to fill the worker's free slots, or None if some stayed free.
         behind: subscriptions that had an overdue delivery, and so may have a backlog.
         has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
-        may_be_held: subscriptions whose next deliveries may have been passed over for a hold.
+        may_be_on_hold: subscriptions whose next deliveries may have been passed over for a hold.
     """
 
     claimed: tuple[ClaimedDelivery, ...]
@@ -198,7 +198,7 @@ class ClaimResult:
     needed: int | None = None
     behind: frozenset[UUID] = frozenset()
     has_tenants: bool = False
-    may_be_held: frozenset[UUID] = frozenset()
+    may_be_on_hold: frozenset[UUID] = frozenset()
 
 
 def is_any_waiting(conn: Connection[Any]) -> bool:
@@ -341,7 +341,7 @@ def _per_sub_and_tenant_params(
     """Return the worker's state per subscription and per tenant, as parallel array parameters."""
     waited = dict(capacity.waited)
     tenant_params = _per_tenant_claim_params(capacity, waited)
-    subscription_ids = list({**capacity.held, **capacity.shares, **backlog_ends})
+    subscription_ids = list({**capacity.open_requests, **capacity.shares, **backlog_ends})
     # Subscriptions that appear only in ``waited`` come last, so that the other arrays can be
     # shorter: unnest pads them with NULL.
     waits = [waited.pop(id_, (None, None)) for id_ in subscription_ids] + list(waited.values())
@@ -350,7 +350,9 @@ def _per_sub_and_tenant_params(
         "known_subscriptions": encode_uuid_array(
             [*subscription_ids, *cast("Iterable[UUID]", waited)]
         ),
-        "known_held": encode_bigint_array(capacity.held.get(id_, 0) for id_ in subscription_ids),
+        "known_leased": encode_bigint_array(
+            capacity.open_requests.get(id_, 0) for id_ in subscription_ids
+        ),
         "known_shares": encode_bigint_array(capacity.shares.get(id_) for id_ in subscription_ids),
         "known_waited_for": encode_text_array(reason for reason, _ in waits),
         "known_waited_at": encode_timestamp_array(at for _, at in waits),
@@ -539,7 +541,7 @@ def _parse_claim_result(
         needed=max(served, default=0) if is_used_up else None,
         behind=frozenset(behind.values()),
         has_tenants=summary["has_tenants"],
-        may_be_held=frozenset(summary["may_be_held"] or ()),
+        may_be_on_hold=frozenset(summary["may_be_on_hold"] or ()),
     )
 
 
@@ -558,7 +560,7 @@ class AttemptStartResult:
         is_repeat: an earlier call already recorded this attempt, but the database's response was
             lost. Refund the attempt.
         is_locked: another session has locked the delivery. Release the lease.
-        is_held: its type was put on hold after the claim. Release the lease.
+        is_on_hold: its type was put on hold after the claim. Release the lease.
         is_refused: the database refused the row. Release the lease.
         has_timed_out: the refusal was transient, such as a timeout on a lock on something else.
     """
@@ -569,7 +571,7 @@ class AttemptStartResult:
     now: datetime
     is_repeat: bool
     is_locked: bool = False
-    is_held: bool = False
+    is_on_hold: bool = False
     is_refused: bool = False
     has_timed_out: bool = False
 
@@ -664,11 +666,11 @@ def _run_statement_on_leases(
     conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
 ) -> frozenset[Lease]:
     """Run a statement on leases and return those that it selects."""
-    params["ids"] = encode_uuid_array(held.delivery_id for held in leases)
-    params["tokens"] = encode_bigint_array(held.fencing_token for held in leases)
+    params["ids"] = encode_uuid_array(each.delivery_id for each in leases)
+    params["tokens"] = encode_bigint_array(each.fencing_token for each in leases)
     selected_keys = set(conn.execute(query, params).fetchall())
     return frozenset(
-        held for held in leases if (held.delivery_id, held.fencing_token) in selected_keys
+        each for each in leases if (each.delivery_id, each.fencing_token) in selected_keys
     )
 
 

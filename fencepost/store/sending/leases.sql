@@ -24,7 +24,7 @@
 -- "endpoints" gives each delivery's index into "details".
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-held AS MATERIALIZED (
+leased AS MATERIALIZED (
     SELECT l.place, i.token, i.endpoint, (SELECT now FROM t)
       FROM (SELECT unnest(%(ids)s::uuid[]), unnest(%(tokens)s::bigint[]), unnest(%(endpoints)s::bigint[]))
            AS i(id, token, endpoint)
@@ -46,7 +46,7 @@ moved AS (
                coalesce(d.first_attempt_at, CASE WHEN d.next_attempt_at = d.deferred_until THEN d.first_due_at END)
                + greatest(h.now - d.next_attempt_at, '0'), h.now),
            moved_in = pg_current_xact_id(), updated_at = h.now
-      FROM held h
+      FROM leased h
      WHERE d.ctid = h.place
     RETURNING d.id, d.attempt_count, d.first_attempt_at, h.now, h.token, d.seq, h.endpoint
 ),
@@ -87,7 +87,7 @@ fenced AS (
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
 )
 SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS NULL AS is_locked,
-       {is_type_on_hold(i.event_type)} IS TRUE AS is_held
+       {is_type_on_hold(i.event_type)} IS TRUE AS is_on_hold
   FROM checked i CROSS JOIN t
  WHERE i.is_ours OR i.is_locked;
 
@@ -98,7 +98,7 @@ SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS N
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (SELECT * FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)),
-held AS MATERIALIZED (
+leased AS MATERIALIZED (
     SELECT i.id
       FROM (SELECT * FROM i ORDER BY id) i
      CROSS JOIN t
@@ -113,7 +113,7 @@ held AS MATERIALIZED (
 ),
 renewed AS (
     UPDATE webhook_deliveries d SET lease_expires_at = t.now + %(lease)s
-      FROM held h CROSS JOIN t
+      FROM leased h CROSS JOIN t
      WHERE d.id = h.id
     RETURNING d.id, d.fencing_token
 )
@@ -283,16 +283,16 @@ open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
                 WHEN v.is_paused THEN 0
-                ELSE least(greatest(0, coalesce(h.share, %(share)s) - coalesce(h.held, 0)), %(slots)s) END AS room,
+                ELSE least(greatest(0, coalesce(h.share, %(share)s) - coalesce(h.leased, 0)), %(slots)s) END AS room,
            coalesce(live.due_at <= v.due_by, false) AS has_live,
            coalesce(replays.due_at <= v.due_by, false) AND %(takes_replays)s AS has_replays, head.id AS head_id,
            top.lane AS top_lane, live.due_at AS live_due_at, replays.due_at AS replays_due_at,
            head.due_at AS head_due_at
       FROM visitable v
-      LEFT JOIN unnest(%(known_subscriptions)s::uuid[], %(known_held)s::bigint[], %(known_shares)s::bigint[],
+      LEFT JOIN unnest(%(known_subscriptions)s::uuid[], %(known_leased)s::bigint[], %(known_shares)s::bigint[],
                        %(known_waited_at)s::timestamptz[], %(known_waited_for)s::text[],
                        %(known_live_at)s::timestamptz[], %(known_live_positions)s::bigint[])
-                AS h(subscription_id, held, share, waited_at, waited_for, live_at, live_position)
+                AS h(subscription_id, leased, share, waited_at, waited_for, live_at, live_position)
         ON h.subscription_id = v.subscription_id
       -- Find the next delivery of each lane, even if it is not due yet: an idle worker sleeps until it is due.
       -- ORDER BY with LIMIT keeps the plan stable,
@@ -319,9 +319,9 @@ open AS MATERIALIZED (
 -- The locked webhook_flows row must have the version in our snapshot.
 -- Otherwise another claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
-    SELECT o.subscription_id, o.rate, b.tokens, o.is_ordered AND k.held_in_order > 0 AS awaits_outcome,
-           least(least(o.room, CASE WHEN o.is_ordered THEN (k.held_in_order = 0)::int END) + o.tests,
-                 o.max_in_flight - k.held,
+    SELECT o.subscription_id, o.rate, b.tokens, o.is_ordered AND k.leased_in_order > 0 AS awaits_outcome,
+           least(least(o.room, CASE WHEN o.is_ordered THEN (k.leased_in_order = 0)::int END) + o.tests,
+                 o.max_in_flight - k.leased,
                  CASE WHEN o.rate IS NOT NULL THEN floor(b.tokens) END)::bigint AS allowance,
            CASE WHEN o.is_ordered THEN 'order' ELSE 'slot' END AS limit_name
       FROM open o
@@ -338,7 +338,7 @@ flows AS MATERIALIZED (
                              f.tokens + o.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END
                   AS tokens) b
       LEFT JOIN LATERAL (
-           SELECT count(*) AS held, count(*) FILTER (WHERE NOT fencepost_is_test(d.event_type)) AS held_in_order
+           SELECT count(*) AS leased, count(*) FILTER (WHERE NOT fencepost_is_test(d.event_type)) AS leased_in_order
              FROM webhook_deliveries d
             WHERE d.worker_id IS NOT NULL AND d.subscription_id = o.subscription_id
               AND (o.max_in_flight IS NOT NULL OR o.is_ordered)) k ON true
@@ -535,7 +535,7 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
               CASE WHEN (SELECT count(*) FROM picked) > (SELECT count(*) FROM moved)
-                   THEN ARRAY(SELECT subscription_id FROM picked) END AS may_be_held,
+                   THEN ARRAY(SELECT subscription_id FROM picked) END AS may_be_on_hold,
               -- If "only", the ids that may be leased, is empty, this is a dry run:
               -- this column lists what would have been leased.
               CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(

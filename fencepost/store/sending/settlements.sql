@@ -9,7 +9,7 @@
 -- Returns the positions in the batch (the parameter "numbers") of the outcomes that it wrote.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-held AS MATERIALIZED (
+leased AS MATERIALIZED (
     SELECT l.place, i.n, i.token, i.status, i.latency, (SELECT now FROM t), i.detail, i.postponed, l.attempted_at
       FROM (SELECT unnest(%(numbers)s::bigint[]), unnest(%(ids)s::uuid[]), unnest(%(tokens)s::bigint[]),
                    unnest(%(statuses)s::bigint[]), unnest(%(latencies)s::bigint[]),
@@ -31,7 +31,7 @@ moved AS (
            seq = d.seq + 1, next_attempt_at = NULL,
            expiries = 0, lane = CASE WHEN d.lane = 2 THEN 0 ELSE d.lane END, last_status = h.status, last_error = NULL,
            moved_in = pg_current_xact_id(), updated_at = h.now
-      FROM held h
+      FROM leased h
      WHERE d.ctid = h.place
     RETURNING h.n, d.id, d.seq, h.token, h.status, h.latency, h.detail,
               least(h.now, greatest(h.attempted_at, h.now - make_interval(secs => h.postponed))) AS ended_at
@@ -59,7 +59,7 @@ i AS MATERIALIZED (
                 message, detail, reason, response, pauses, note, postponed)
      LIMIT (SELECT NULL::int)
 ),
-held AS MATERIALIZED (
+leased AS MATERIALIZED (
     SELECT l.*, i.*
       FROM i
      CROSS JOIN LATERAL (
@@ -90,7 +90,7 @@ moved AS (
            discarded_at = CASE WHEN h.fact = 'DISCARDED' OR h.to_state = 'DLQ' AND fencepost_is_test(d.event_type)
                                THEN t.now END,
            moved_in = pg_current_xact_id(), updated_at = t.now
-      FROM held h CROSS JOIN t
+      FROM leased h CROSS JOIN t
      WHERE d.ctid = h.place
     RETURNING d.id, d.seq, h.token, d.subscription_id, d.attempt_count, h.to_state, h.fact, h.delay, h.status,
               h.latency, h.message, h.detail, h.reason, h.response, h.pauses,

@@ -3,7 +3,7 @@
 -- name: list_workers
 -- Lists workers with their leases and fenced writes.
 -- Counting the leases is cheap, because the index of leased deliveries is small.
-WITH held AS MATERIALIZED (
+WITH leased AS MATERIALIZED (
     SELECT d.worker_id, count(*) AS leases, min(d.updated_at) AS oldest_at,
            count(*) FILTER (WHERE d.lease_expires_at < fencepost_now()) AS overdue
       FROM webhook_deliveries d
@@ -26,7 +26,7 @@ SELECT coalesce(w.worker_id, h.worker_id) AS worker_id, w.node, w.version, w.tra
             WHEN w.state = 'stopped' AND ({has_recent_heartbeat} OR h.leases IS NULL) THEN 'stopped'
             ELSE 'silent' END AS health
   FROM webhook_workers w
-  FULL JOIN held h ON h.worker_id = w.worker_id
+  FULL JOIN leased h ON h.worker_id = w.worker_id
   LEFT JOIN fenced f ON f.worker_id = coalesce(w.worker_id, h.worker_id)
  ORDER BY coalesce(w.state, 'running') = 'stopped', w.beat_at DESC NULLS FIRST, 1
  LIMIT %(limit)s

@@ -36,7 +36,7 @@ _SQL = load_named_statements("statistics/backlog.sql")
 COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
 """Where counting stops for each subscription, when many subscriptions are counted separately."""
 
-BACKLOG_COUNT_FIELDS: Final = ("waiting", "held", "sleeping", "down", "on_hold", "in_flight")
+BACKLOG_COUNT_FIELDS: Final = ("waiting", "paused", "sleeping", "down", "on_hold", "in_flight")
 MAX_EXACT_BACKLOG_SIZE: Final = 100_000
 BACKLOG_SAMPLE_TABLE_PAGES: Final = 4_000
 """A backlog that is too large to count is estimated from this many table pages (32 MB)."""
@@ -52,19 +52,19 @@ class BacklogCounts:
 
     Attributes:
         waiting: due and not leased.
-        held: waiting on a paused subscription or tenant.
+        paused: waiting on a paused subscription or tenant.
         sleeping: not due yet, and not deferred.
         down: deferred until their endpoint is back.
         on_hold: deferred until a hold is released.
         in_outbox: events that await fan-out, and so have no deliveries yet.
         dead: in the DLQ and not discarded.
         dead_lately: the part of ``dead`` that entered within ``RECENT_FAILURE_WINDOW``.
-        oldest_due_at: ignores held deliveries.
+        oldest_due_at: ignores paused deliveries.
         oldest_dead_at: also None if too many discarded deliveries precede it.
     """
 
     waiting: int
-    held: int
+    paused: int
     sleeping: int
     down: int
     on_hold: int

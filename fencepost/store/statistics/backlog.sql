@@ -102,7 +102,7 @@ due AS NOT MATERIALIZED (
             LIMIT %(maximum)s) d
 )
 SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
-       (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS held,
+       (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS paused,
        (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
        (SELECT count(*)
           FROM (SELECT FROM marked l CROSS JOIN LATERAL ({due_later_subquery}) d LIMIT %(maximum)s) c) AS sleeping,
@@ -147,7 +147,7 @@ SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer
 -- name: sample_backlog
 -- Sample the same pages every time, so that the estimate changes only when the backlog does.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
-SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.is_paused), 0) AS held,
+SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.is_paused), 0) AS paused,
        coalesce(sum(d.later) FILTER (WHERE d.reason IS NULL), 0) AS sleeping,
        coalesce(sum(d.later) FILTER (WHERE d.reason = 'endpoint'), 0) AS down,
        coalesce(sum(d.later) FILTER (WHERE d.reason = 'hold'), 0) AS on_hold, coalesce(sum(d.in_flight), 0) AS in_flight

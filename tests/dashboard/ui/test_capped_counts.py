@@ -31,7 +31,7 @@ def test_backlog_gauge_is_estimated_above_the_exact_count_limit(viewer, records,
     exact = {"waiting": 10_503, "held": 3, "sleeping": 0, "down": 0, "on_hold": 0, "in_flight": 0}
     assert scrape() == exact
     assert (
-        backlog.read_backlog(records.conn).held == 3
+        backlog.read_backlog(records.conn).paused == 3
     )  # although the count of "waiting" has reached its cap
     monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 100)
     assert scrape() == exact  # the sample is the whole table

@@ -99,7 +99,7 @@ def test_each_subscription_gets_its_oldest_deliveries_up_to_its_share(conn, send
     new, grown, over = (make_subscription(conn) for _ in range(3))
     events = send(conn, 5)
     room = FreeWorkerCapacity(
-        slots=100, share=2, shares={grown: 4, over: 1}, held={grown: 1, over: 3}
+        slots=100, share=2, shares={grown: 4, over: 1}, open_requests={grown: 1, over: 3}
     )
     made = fan_out_and_lease(conn, room)
     assert Counter(one.subscription_id for one in made.claimed) == {new: 2, grown: 3}
@@ -116,7 +116,9 @@ def test_raised_share_applies_even_among_200_other_raised_shares(conn, send):
 def test_single_event_is_not_leased_for_a_subscription_at_its_share(conn, send):
     free, full = make_subscription(conn), make_subscription(conn)
     send(conn)
-    room = FreeWorkerCapacity(slots=100, share=2, shares={free: 4}, held={free: 3, full: 2})
+    room = FreeWorkerCapacity(
+        slots=100, share=2, shares={free: 4}, open_requests={free: 3, full: 2}
+    )
     assert [one.subscription_id for one in fan_out_and_lease(conn, room).claimed] == [free]
 
 

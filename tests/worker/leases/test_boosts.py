@@ -32,7 +32,7 @@ class Backlog:
 
     def claim(self, sub, due=1000, behind=()):
         room = self.in_flight.available_capacity(due)
-        count = min(room.slots, room.shares.get(sub, room.share) - room.held.get(sub, 0))
+        count = min(room.slots, room.shares.get(sub, room.share) - room.open_requests.get(sub, 0))
         leases = [Lease(uuid4(), "w", 1) for _ in range(count)]
         rows = tuple(
             ClaimedDelivery(one, sub, "a", sub, 0, 0, 5, None, is_suspect=False) for one in leases

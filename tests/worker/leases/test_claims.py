@@ -39,7 +39,9 @@ def test_claim_respects_free_slots_and_subscription_shares(db: Connection[Any]) 
     make_deliveries(db, second, 50)
     got = Counter(one.subscription_id for one in claim(db, slots=20, share=15))
     assert sorted(got.values()) == [5, 15]
-    got = Counter(one.subscription_id for one in claim(db, slots=50, share=15, held={first: 12}))
+    got = Counter(
+        one.subscription_id for one in claim(db, slots=50, share=15, open_requests={first: 12})
+    )
     assert got == {first: 3, second: 15}
 
 
@@ -88,7 +90,7 @@ def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> N
     served: Counter[UUID] = Counter()
     cursor = INITIAL_CLAIM_CURSOR
     for _ in range(20):
-        room = FreeWorkerCapacity(slots=4 - held.total(), share=2, held=dict(held))
+        room = FreeWorkerCapacity(slots=4 - held.total(), share=2, open_requests=dict(held))
         found = claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room, cursor=cursor)
         cursor = found.cursor
         held.update(one.subscription_id for one in found.claimed)

@@ -55,7 +55,7 @@ def test_claim_uses_slots_and_records_when_a_limit_was_hit() -> None:
     registry, sub = new_registry(), uuid4()
     registry.register_claim_and_limit_hits(claims(make(sub), make(sub), make()), until=9)
     room = registry.available_capacity(200)
-    assert (room.slots, room.held[sub], room.slots_full_at) == (1, 2, None)
+    assert (room.slots, room.open_requests[sub], room.slots_full_at) == (1, 2, None)
     assert room.waited == {sub: ("slot", NOW)}
     registry.register_claim_and_limit_hits(claims(make()), until=9)
     assert registry.available_capacity(200).slots_full_at == NOW

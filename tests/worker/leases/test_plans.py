@@ -113,7 +113,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "slots_full_at": None,
             "takes_replays": True,
             "known_subscriptions": subs,
-            "known_held": [],
+            "known_leased": [],
             "known_shares": [],
             "known_waited_for": [],
             "known_waited_at": [],

@@ -149,7 +149,7 @@ def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant(
 def test_a_due_delivery_is_found_behind_subscriptions_that_cannot_start(db):
     endpoints(db, "acme", 20, each=1, due=TOMORROW)
     *full, last = endpoints(db, "acme", 40, each=1)
-    claims = claim(db, FreeWorkerCapacity(slots=9, share=1, held=dict.fromkeys(full, 1)))
+    claims = claim(db, FreeWorkerCapacity(slots=9, share=1, open_requests=dict.fromkeys(full, 1)))
     assert by_subscription(claims) == {last: 1}
     assert claims.due_in == pytest.approx(86_400, abs=600)
 
@@ -157,7 +157,7 @@ def test_a_due_delivery_is_found_behind_subscriptions_that_cannot_start(db):
 def test_a_tenant_with_open_requests_is_searched_in_steps(db):
     *full, last = endpoints(db, "acme", 20, each=1)
     room = FreeWorkerCapacity(
-        slots=9, share=1, held=dict.fromkeys(full, 1), tenant_rooms={"acme": 9}
+        slots=9, share=1, open_requests=dict.fromkeys(full, 1), tenant_rooms={"acme": 9}
     )
     first = claim(db, room)
     assert (first.claimed, first.due_in) == ((), 0)

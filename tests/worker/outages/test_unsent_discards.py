@@ -46,7 +46,7 @@ def test_discarded_events_stay_unsent_if_the_hold_ends_before_a_batch(receivers,
     good += receivers.publish()
     fan_out(receivers)
     ops.bulk.start_own_draft(ctx, discard)
-    assert ops.holds.count_held(ctx, hold).deliveries == 3
+    assert ops.holds.count_on_hold(ctx, hold).deliveries == 3
     ops.holds.release_hold(ctx, hold.id)
     receivers.simulation.wait(5)
     receivers.simulation.run_jobs("upkeep")
