@@ -24,7 +24,7 @@ from fencepost.bench.plan import HEALTHY_SUBSCRIPTION_PREFIX
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter
 from fencepost.producer import Producer
 from fencepost.publish import publish
-from fencepost.store.access.accounts import create_token, make_portal_link
+from fencepost.store.access.identities import create_token, make_portal_link
 from fencepost.store.configuration.subscriptions import add_subscription, pause_subscription
 from fencepost.subscriptions.spec import parse_subscription_spec
 

@@ -54,7 +54,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
 from fencepost.settings import Settings
 from fencepost.shapes import NODES_AWAY
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.subscriptions.spec import parse_subscription_spec
@@ -509,9 +509,9 @@ def log_in(owner: Connection[Any]) -> Headers:
     """Create an admin session and an API token, and return their headers."""
     name = f"bench-{time.time_ns()}"
     with owner.transaction():
-        user = accounts.add_user(owner, name, password_hash="", role="admin", actor="bench")
+        user = identities.add_user(owner, name, password_hash="", role="admin", actor="bench")
         session = logins.open_session(owner, user.id)
-        token = accounts.create_token(owner, name, role="admin", actor="bench")[1]
+        token = identities.create_token(owner, name, role="admin", actor="bench")[1]
     return {
         "": {"Cookie": f"fencepost_session={session}"},
         "/api": {"Authorization": f"Bearer {token}"},
@@ -652,8 +652,8 @@ def _as_tenant(site: Site, conns: Nodes, tenant: str, kind: str) -> Iterator[Add
     owner, base_url = conns[0], f"http://127.0.0.1:{site.port}"
     with owner.transaction():
         name = f"bench-{time.time_ns()}"
-        _, token = accounts.create_token(owner, name, role="viewer", tenant=tenant, actor="bench")
-        link = accounts.make_portal_link(owner, tenant, base_url=base_url, actor="bench")
+        _, token = identities.create_token(owner, name, role="viewer", tenant=tenant, actor="bench")
+        link = identities.make_portal_link(owner, tenant, base_url=base_url, actor="bench")
     wait_for_copies(conns)
     dead = next(row for c in conns for row in c.execute(_DEAD_OF_TENANT, (tenant,)))
     ids = dict(zip(("delivery", "event", "sub"), dead, strict=True))

@@ -25,7 +25,7 @@ from fencepost.demo.customers import DOWN_ENDPOINT
 from fencepost.demo.receivers import run_receivers
 from fencepost.producer import Producer
 from fencepost.publish import publish
-from fencepost.store.access.accounts import create_token, make_portal_link
+from fencepost.store.access.identities import create_token, make_portal_link
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries

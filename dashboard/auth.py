@@ -17,7 +17,7 @@ from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
 from fencepost import operations as ops
-from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE
+from fencepost.access.identities import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.dashboard.access.cookies import current_page_path, read_session_cookie
@@ -30,7 +30,7 @@ from fencepost.dashboard.server import admission, keys
 from fencepost.events import check_tenant_id
 from fencepost.models import ApiToken
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.history.audit import CURRENT_HTTP_REQUEST, RequestIdAndAddress
 from fencepost.store.lists import read_database_time
 from fencepost.text import quote_tenant_for_url_path
@@ -354,7 +354,9 @@ def session_token_hash() -> bytes | None:
 def session_or_token_hash() -> bytes | None:
     """Return the database key of this request's session or bound token."""
     if g.actor.token and g.actor.tenant is not None:
-        return accounts.token_hash_of(request.headers["Authorization"].strip(), g.actor.token.role)
+        return identities.token_hash_of(
+            request.headers["Authorization"].strip(), g.actor.token.role
+        )
     return session_token_hash()
 
 

@@ -18,7 +18,7 @@ from werkzeug.exceptions import Forbidden, SecurityError
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
-from fencepost.access.accounts import SESSION_LIFETIME_SECONDS
+from fencepost.access.identities import SESSION_LIFETIME_SECONDS
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import cookies, tabs
 from fencepost.dashboard.runtime import (

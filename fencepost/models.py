@@ -1,4 +1,4 @@
-"""Core dataclasses: deliveries, subscriptions, leases, bulk actions and accounts."""
+"""Core dataclasses: deliveries, subscriptions, leases, bulk actions and users."""
 
 from __future__ import annotations
 

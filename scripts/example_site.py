@@ -32,7 +32,7 @@ from fencepost.models import DEFAULT_RETENTION, AttemptResult
 from fencepost.producer import Producer
 from fencepost.relay.sources import SourceSettings
 from fencepost.settings import Settings
-from fencepost.store.access.accounts import create_token
+from fencepost.store.access.identities import create_token
 from fencepost.store.connections import connect
 from fencepost.store.history import audit, listen
 from fencepost.store.history.deliveries import seal_response

@@ -16,7 +16,7 @@ import click
 from markdown_tables import table
 
 from fencepost import events, models, ndjson, shapes, text
-from fencepost.access import accounts
+from fencepost.access import identities
 from fencepost.catalogue import entries, importing, json_schemas, schema_checker, schema_repairs
 from fencepost.cli import publish as publish_command
 from fencepost.cli.root import cli
@@ -276,7 +276,7 @@ def limits() -> str:
         "Tenant": {
             "Contacts": models.MAX_TENANT_CONTACTS,
             "Features": models.MAX_TENANT_FEATURES,
-            "Life of a portal link": _time(accounts.MAX_PORTAL_LINK_TTL_SECONDS),
+            "Life of a portal link": _time(identities.MAX_PORTAL_LINK_TTL_SECONDS),
         },
         "Customer": {
             "Endpoints; then 409": setting("tenant_max_endpoints"),
@@ -293,7 +293,7 @@ def limits() -> str:
             "Items on a page": shapes.MAX_LIMIT,
             "Values of one filter": filters.MAX_VALUES_PER_FILTER,
             "Characters in a reason": text.MAX_AUDIT_REASON_LENGTH,
-            "Life of a token, if it has one": _time(timedelta(accounts.MAX_TOKEN_LIFETIME_DAYS)),
+            "Life of a token, if it has one": _time(timedelta(identities.MAX_TOKEN_LIFETIME_DAYS)),
         },
         "Event type": {
             "Characters in a description": entries.MAX_DESCRIPTION_LENGTH,

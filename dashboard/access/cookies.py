@@ -12,7 +12,7 @@ from flask import current_app, g, request, session
 from itsdangerous import BadData, URLSafeSerializer, URLSafeTimedSerializer
 from werkzeug.wrappers import Response
 
-from fencepost.access.accounts import SESSION_LIFETIME_SECONDS
+from fencepost.access.identities import SESSION_LIFETIME_SECONDS
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import (

@@ -1,12 +1,12 @@
 """Version 1 of the HTTP API, which covers everything the dashboard can do."""
 
 from fencepost.dashboard.api import (  # noqa: F401  # importing a module registers its routes
-    accounts,
     bulk,
     deliveries,
     event_types,
     events,
     holds,
+    identities,
     incidents,
     listen,
     mail,

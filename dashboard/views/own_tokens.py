@@ -9,7 +9,7 @@ from flask import Blueprint, Response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.access.accounts import CUSTOMER_ROLE
+from fencepost.access.identities import CUSTOMER_ROLE
 from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment

@@ -20,7 +20,7 @@ from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.access.accounts import normalize_user_name
+from fencepost.access.identities import normalize_user_name
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import cookies, tabs
 from fencepost.dashboard.auth import also_in_portal, requires_no_login

@@ -9,7 +9,7 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES
+from fencepost.access.identities import TOKEN_ROLES, TOKEN_SCOPES
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_frag
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
@@ -77,7 +77,9 @@ def _render_token_list(
     return render_page_or_fragment(
         "settings/tokens.html",
         status=status,
-        tokens=accounts.list_tokens(current_request_connection(), tenant=tenant, max_bound=maximum),
+        tokens=identities.list_tokens(
+            current_request_connection(), tenant=tenant, max_bound=maximum
+        ),
         max_bound=maximum,
         children=children,
         roles=TOKEN_ROLES,

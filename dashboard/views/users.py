@@ -1,4 +1,4 @@
-"""``/settings/users``: user accounts and roles."""
+"""``/settings/users``: users and their roles."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.access.accounts import USER_ROLES
+from fencepost.access.identities import USER_ROLES
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
@@ -16,7 +16,7 @@ from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_frag
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 
 blueprint = Blueprint("people", __name__, url_prefix="/settings/users")
 
@@ -48,7 +48,7 @@ def show(user_id: str) -> Response:
     id_ = parse_path_id(user_id, "user")
     return render_page_or_fragment(
         "settings/user.html",
-        user=accounts.get_user_by_id(current_request_connection(), id_),
+        user=identities.get_user_by_id(current_request_connection(), id_),
         sessions=logins.list_sessions(current_request_connection(), id_),
         roles=USER_ROLES,
     )
@@ -87,7 +87,7 @@ def _render_user_list(*, faults: Mapping[str, str] | None = None, status: int = 
     return render_page_or_fragment(
         "settings/users.html",
         status=status,
-        users=accounts.list_users(current_request_connection()),
+        users=identities.list_users(current_request_connection()),
         roles=USER_ROLES,
         given=request.form,
         faults=faults or {},

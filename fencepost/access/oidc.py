@@ -23,7 +23,7 @@ from authlib.integrations.requests_client import OAuth2Session
 from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
-from fencepost.access.accounts import USER_ROLES
+from fencepost.access.identities import USER_ROLES
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings

@@ -11,7 +11,7 @@ import click
 from psycopg import Connection
 
 from fencepost import operations as ops
-from fencepost.access.accounts import (
+from fencepost.access.identities import (
     DEFAULT_PORTAL_LINK_TTL_SECONDS,
     MAX_PORTAL_LINK_TTL_SECONDS,
     SESSION_LIFETIME_SECONDS,

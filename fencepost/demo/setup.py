@@ -27,7 +27,7 @@ from fencepost.events import TENANT_WILDCARD
 from fencepost.local.services import dashboard_url_from_bind
 from fencepost.models import Subscription
 from fencepost.settings import Settings
-from fencepost.store.access.accounts import make_portal_link
+from fencepost.store.access.identities import make_portal_link
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.event_types import import_event_types, list_event_type_summaries
 from fencepost.store.configuration.keys import DatabaseKeyStore

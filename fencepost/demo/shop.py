@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.access.accounts import PORTAL_LINKS_SCOPE
+from fencepost.access.identities import PORTAL_LINKS_SCOPE
 from fencepost.local.processes import ProcessSpec
 from fencepost.resources import resource_path
-from fencepost.store.access.accounts import create_token, revoke_tokens_named
+from fencepost.store.access.identities import create_token, revoke_tokens_named
 
 _API_TOKEN_NAME: Final = "demo-shop"  # noqa: S105 - a name
 

@@ -13,7 +13,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.errors import ObjectInUse
 
-from fencepost.access.accounts import USER_ROLES
+from fencepost.access.identities import USER_ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,

@@ -9,12 +9,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Final
 
-from fencepost.access.accounts import check_user_name
+from fencepost.access.identities import check_user_name
 from fencepost.access.passwords import hash_password, hash_random_password
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, SettingsError
 from fencepost.models import User
 from fencepost.operations.context import OperationContext
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
 
 ADMIN_USERNAME: Final = "admin"
@@ -36,26 +36,26 @@ def ensure_admin(ctx: OperationContext, name: str, password: str) -> str:
 
 def _find_user(ctx: OperationContext, name: str) -> User | None:
     with suppress(NotFoundError):
-        return accounts.get_user_by_name(ctx.conn, name)
+        return identities.get_user_by_name(ctx.conn, name)
     return None
 
 
 def _add_admin(ctx: OperationContext, name: str, password_hash: str) -> bool:
     # A conflict means that a concurrent run has just added them.
     with ctx.audited_transaction("user.add") as (conn, actor), suppress(ConflictError):
-        accounts.add_user(conn, name, password_hash=password_hash, role="admin", actor=actor)
+        identities.add_user(conn, name, password_hash=password_hash, role="admin", actor=actor)
         return True
     return False
 
 
 def ensure_token(ctx: OperationContext, text: str) -> str:
     """Make ``text`` an admin's token unless it ever was one. Return a sentence that says so."""
-    if token := accounts.find_given_token(ctx.conn, text):
+    if token := identities.find_given_token(ctx.conn, text):
         if token.revoked_at:
             return f"{_TOKEN_NAME} was revoked; for a new token, give it a new value."
     else:
         with ctx.audited_transaction("token.create") as (conn, actor):
-            if accounts.add_given_token(conn, _TOKEN_NAME, text, actor=actor):
+            if identities.add_given_token(conn, _TOKEN_NAME, text, actor=actor):
                 return f"Added {_TOKEN_NAME}. Any earlier value works until you revoke it."
     return f"{_TOKEN_NAME} is a token already."
 
@@ -69,14 +69,14 @@ def issue_printed_access(ctx: OperationContext, token_name: str) -> tuple[str, s
         return None
     actor = ctx.caller.name
     with ctx.transaction() as conn:
-        user = _find_user(ctx, ADMIN_USERNAME) or accounts.add_user(
+        user = _find_user(ctx, ADMIN_USERNAME) or identities.add_user(
             conn, ADMIN_USERNAME, password_hash=hash_random_password(), role="admin", actor=actor
         )
-        link = accounts.issue_audited_login_link(
+        link = identities.issue_audited_login_link(
             conn, user.id, actor=actor, life=LOGIN_LINK_LIFETIME
         )
-        accounts.revoke_tokens_named(conn, token_name, actor=actor)
-        _, token = accounts.create_token(
+        identities.revoke_tokens_named(conn, token_name, actor=actor)
+        _, token = identities.create_token(
             conn, token_name, role="admin", life=_PRINTED_API_TOKEN_LIFETIME, actor=actor
         )
     return link, token
@@ -86,7 +86,7 @@ def revoke_printed_token(ctx: OperationContext, token_name: str) -> None:
     """Revoke the token that an earlier start on this database printed."""
     if _is_owner(ctx):
         with ctx.transaction() as conn:
-            accounts.revoke_tokens_named(conn, token_name, actor=ctx.caller.name)
+            identities.revoke_tokens_named(conn, token_name, actor=ctx.caller.name)
 
 
 def _is_owner(ctx: OperationContext) -> bool:

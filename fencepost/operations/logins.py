@@ -16,7 +16,7 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.models import Session, User
 from fencepost.operations.context import OperationContext
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.access.logins import HttpClientInfo, LoginResult, PortalGuest, RememberedDevice
 from fencepost.store.history.audit import write_audit_entry
 
@@ -77,7 +77,7 @@ def log_in_by_sso(ctx: OperationContext, browser: Browser, identity: Authenticat
     ctx.switch_to_owner_node()
     login = LoginResult()
     with ctx.transaction() as conn:
-        user = accounts.sync_sso_user(
+        user = identities.sync_sso_user(
             conn,
             issuer=identity.issuer,
             subject=identity.subject,
@@ -146,7 +146,7 @@ def change_own_password(
         _check_password(ctx, browser, name, current)
     password_hash = hash_password(new)
     with ctx.transaction() as conn:
-        accounts.set_password(conn, id_, password_hash, actor=ctx.caller.name)
+        identities.set_password(conn, id_, password_hash, actor=ctx.caller.name)
         session = logins.open_session(conn, id_, client=browser.client)
     _finish_login(ctx, browser)
     return session
@@ -180,7 +180,7 @@ def audit_refused_sso_login(
     ctx: OperationContext, reason: str, user: User | None = None, **details: object
 ) -> None:
     """Record why single sign-on logged nobody in."""
-    actor = f"user {user.name}" if user else accounts.SSO_AUDIT_ACTOR_NAME
+    actor = f"user {user.name}" if user else identities.SSO_AUDIT_ACTOR_NAME
     target = str(user.id) if user else "-"
     params = {"by": "sso", "denied": reason, **details}
     with ctx.transaction() as conn:

@@ -14,7 +14,7 @@ from fencepost.models import ApiToken, Tenant, TenantHealthStats
 from fencepost.operations.context import OperationContext
 from fencepost.operations.fleet.tenants import require_erasure_scans_done, with_erasure_on_nodes
 from fencepost.operations.statistics import QueryBatch
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.configuration import tenants
 from fencepost.store.relay import erasures
 
@@ -55,12 +55,12 @@ def make_portal_link(
     *,
     base_url: str,
     parent: ApiToken | None = None,
-) -> accounts.PortalLink:
+) -> identities.PortalLink:
     """Create a link that logs in to the portal once. It does not outlast the token ``parent``."""
     origins = ctx.settings.portal_origins
     asked = {name: terms.get(name) for name in ("read_only", "user")}  # without people's names
     with ctx.audited_transaction("tenant.portal_link", id_, request_params=asked) as (conn, actor):
-        return accounts.make_portal_link(
+        return identities.make_portal_link(
             conn, id_, base_url=base_url, origins=origins, actor=actor, parent=parent, **terms
         )
 
@@ -72,7 +72,7 @@ def end_portal_sessions(
     asked = {"user": user}
     with ctx.audited_transaction("tenant.end_sessions", id_, request_params=asked) as (conn, actor):
         tenant = tenants.get_tenant(conn, id_)
-        return tenant, accounts.end_portal_sessions(conn, id_, user=user, actor=actor)
+        return tenant, identities.end_portal_sessions(conn, id_, user=user, actor=actor)
 
 
 def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1) -> Tenant:

@@ -7,12 +7,12 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-from fencepost.access.accounts import CUSTOMER_ROLE
+from fencepost.access.identities import CUSTOMER_ROLE
 from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import ApiToken
 from fencepost.operations.context import OperationContext
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 from fencepost.store.lists import read_database_time
 
@@ -38,7 +38,7 @@ def create_token(
         if ctx.caller.is_customer and len(list_customer_tokens(ctx)) >= MAX_TOKENS_PER_TENANT:
             message = f"You can have {MAX_TOKENS_PER_TENANT} tokens. Revoke one first."
             raise InvalidInputError("name", message)
-        token, text = accounts.create_token(
+        token, text = identities.create_token(
             conn,
             name,
             role=role,
@@ -58,7 +58,7 @@ def list_customer_tokens(ctx: OperationContext) -> list[ApiToken]:
     now = read_database_time(ctx.conn)
     return [
         token
-        for token in accounts.list_tokens(ctx.conn, tenant=ctx.caller.tenant)
+        for token in identities.list_tokens(ctx.conn, tenant=ctx.caller.tenant)
         if token.role == CUSTOMER_ROLE and not token.revoked_at
         if token.expires_at is None or token.expires_at > now
     ]
@@ -69,8 +69,8 @@ def revoke_token(ctx: OperationContext, id_: UUID) -> tuple[ApiToken, list[ApiTo
     with ctx.audited_transaction("token.revoke", id_) as (conn, actor):
         if ctx.caller.is_customer and all(own.id != id_ for own in list_customer_tokens(ctx)):
             raise NotFoundError(f"There is no token {id_} to revoke.")
-        token = accounts.revoke_token(conn, id_, actor=actor)
-        return token, accounts.list_descendant_tokens(conn, id_)
+        token = identities.revoke_token(conn, id_, actor=actor)
+        return token, identities.list_descendant_tokens(conn, id_)
 
 
 def revoke_matching_tokens(
@@ -78,13 +78,13 @@ def revoke_matching_tokens(
 ) -> tuple[list[ApiToken], list[ApiToken]]:
     """Revoke the tokens with a name or id. Return them and the tokens that were made with them."""
     with ctx.audited_transaction("token.revoke", name_or_id) as (conn, actor):
-        tokens = _find_tokens_to_revoke(accounts.list_tokens(conn, tenant=tenant), name_or_id)
+        tokens = _find_tokens_to_revoke(identities.list_tokens(conn, tenant=tenant), name_or_id)
         for token in tokens:
-            accounts.revoke_token(conn, token.id, actor=actor)
+            identities.revoke_token(conn, token.id, actor=actor)
         children = {
             child.id: child
             for parent in tokens
-            for child in accounts.list_descendant_tokens(conn, parent.id)
+            for child in identities.list_descendant_tokens(conn, parent.id)
         }
     return tokens, list(children.values())
 
@@ -109,7 +109,7 @@ def _find_tokens_to_revoke(all_tokens: Sequence[ApiToken], name_or_id: str) -> l
 def authenticate_token(ctx: OperationContext, text: str) -> ApiToken | None:
     """Return a valid token, and record its use. A portal-only host accepts only customers'."""
     with ctx.transaction() as conn:
-        token = accounts.authenticate_token(conn, text)
+        token = identities.authenticate_token(conn, text)
     if token and ctx.settings.portal_only and token.role != CUSTOMER_ROLE:
         return None
     return token

@@ -33,7 +33,7 @@ _URL_AUTHORITY_PATTERN: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5
 _LOOPBACK_HOST_PATTERN: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
 _TRUE_WORDS: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
 _FALSE_WORDS: Final = frozenset({"0", "false", "f", "no", "n", "off"})
-# The roles are duplicated from fencepost.access.accounts, which producers cannot import.
+# The roles are duplicated from fencepost.access.identities, which producers cannot import.
 _USER_ROLES: Final = ("viewer", "operator", "admin")
 
 IMAGE_MIME_TYPES: Final = {

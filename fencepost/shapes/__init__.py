@@ -7,12 +7,12 @@ These modules do not postpone their annotations. From Python 3.14 on, msgspec wo
 names in an inherited field in the subclass's module.
 """
 
-from fencepost.shapes.accounts import *
 from fencepost.shapes.bulk import *
 from fencepost.shapes.common import *
 from fencepost.shapes.deliveries import *
 from fencepost.shapes.event_types import *
 from fencepost.shapes.holds import *
+from fencepost.shapes.identities import *
 from fencepost.shapes.incidents import *
 from fencepost.shapes.listen import *
 from fencepost.shapes.monitoring import *

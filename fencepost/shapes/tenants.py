@@ -11,7 +11,7 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost.access.accounts import (
+from fencepost.access.identities import (
     MAX_PORTAL_DISPLAY_NAME_LENGTH,
     MAX_PORTAL_LINK_TTL_SECONDS,
     SESSION_LIFETIME_SECONDS,

@@ -14,7 +14,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import NotFoundError, NotInTransactionError
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.access.logins import HttpClientInfo, RememberedDevice
 from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
@@ -48,7 +48,7 @@ def test_unknown_name_and_wrong_password_give_identical_results(
 
 def test_a_disabled_user_cannot_log_in(db: Connection[Any]) -> None:
     add(db, "root")
-    accounts.disable_user(db, add(db).id, actor=ACTOR)
+    identities.disable_user(db, add(db).id, actor=ACTOR)
     assert log_in(db, "dana").user is None
 
 
@@ -79,7 +79,7 @@ def test_login_fails_if_the_password_changes_during_the_check(
     user = add(db)
 
     def is_password(*_: object) -> bool:
-        accounts.set_password(db, user.id, HASH + "x", actor=ACTOR)
+        identities.set_password(db, user.id, HASH + "x", actor=ACTOR)
         return True
 
     monkeypatch.setattr(logins, "password_matches", is_password)

@@ -10,7 +10,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, wait
 
@@ -18,41 +18,43 @@ pytestmark = pytest.mark.usefixtures("dashboards_rights")
 
 
 def test_only_the_exact_token_text_authenticates_and_is_never_stored(db: Connection[Any]) -> None:
-    made, text = accounts.create_token(db, "ci", role="operator", actor=ACTOR)
+    made, text = identities.create_token(db, "ci", role="operator", actor=ACTOR)
     assert len(text) == len("fp_") + 32 + 1 + 43
-    found = accounts.authenticate_token(db, text)
+    found = identities.authenticate_token(db, text)
     assert found is not None
     assert (found.id, found.name, found.role) == (made.id, "ci", "operator")
     assert text[-43:] not in str(db.execute("SELECT * FROM webhook_api_tokens").fetchall())
     assert text[-43:] not in str(list_actions(db).rows)
-    other, _ = accounts.create_token(db, "other", role="viewer", actor=ACTOR)
+    other, _ = identities.create_token(db, "other", role="viewer", actor=ACTOR)
     for wrong in (
         "", "fp_", text[:-1], text + "x", text.upper(), f"fp_{other.id.hex}_{text[-43:]}",
         "Bearer " + text, text.replace("_", "-"), "fp_" + "0" * 32 + "_" + "A" * 43, "\0" * 79,
     ):  # fmt: skip
-        assert accounts.authenticate_token(db, wrong) is None, wrong
+        assert identities.authenticate_token(db, wrong) is None, wrong
 
 
 def test_an_expired_or_revoked_token_does_not_authenticate(db: Connection[Any]) -> None:
-    made, text = accounts.create_token(db, "ci", role="viewer", life=timedelta(days=1), actor=ACTOR)
+    made, text = identities.create_token(
+        db, "ci", role="viewer", life=timedelta(days=1), actor=ACTOR
+    )
     assert made.expires_at is not None
     wait(db, 86_400 + 1)
-    assert accounts.authenticate_token(db, text) is None
-    forever, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
-    assert accounts.revoke_token(db, forever.id, actor=ACTOR).revoked_at is not None
-    assert accounts.authenticate_token(db, text) is None
+    assert identities.authenticate_token(db, text) is None
+    forever, text = identities.create_token(db, "ci", role="viewer", actor=ACTOR)
+    assert identities.revoke_token(db, forever.id, actor=ACTOR).revoked_at is not None
+    assert identities.authenticate_token(db, text) is None
     for unknown in (forever.id, uuid4()):
         with pytest.raises(NotFoundError):
-            accounts.revoke_token(db, unknown, actor=ACTOR)
-    assert [one.id for one in accounts.list_tokens(db)] == [forever.id, made.id]
+            identities.revoke_token(db, unknown, actor=ACTOR)
+    assert [one.id for one in identities.list_tokens(db)] == [forever.id, made.id]
 
 
 def test_last_used_at_is_updated_at_most_once_a_minute(db: Connection[Any]) -> None:
-    _, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
+    _, text = identities.create_token(db, "ci", role="viewer", actor=ACTOR)
 
     def used() -> object:
-        accounts.authenticate_token(db, text)
-        return accounts.list_tokens(db)[0].last_used_at
+        identities.authenticate_token(db, text)
+        return identities.list_tokens(db)[0].last_used_at
 
     first = used()
     assert first is not None
@@ -77,14 +79,14 @@ def test_creating_a_token_with_an_invalid_field_is_rejected(
 ) -> None:
     wanted: dict[str, Any] = {"name": "ci", "role": "viewer", "actor": ACTOR, **fields}
     with pytest.raises(InvalidInputError) as caught:
-        accounts.create_token(db, wanted.pop("name"), **wanted)
+        identities.create_token(db, wanted.pop("name"), **wanted)
     assert caught.value.field == field
 
 
 def test_token_scopes_are_deduplicated_stored_and_audited(db: Connection[Any]) -> None:
     wanted = ["metrics", "events", "events"]
-    _, text = accounts.create_token(db, "shop", role="operator", scopes=wanted, actor=ACTOR)
-    found = accounts.authenticate_token(db, text)
+    _, text = identities.create_token(db, "shop", role="operator", scopes=wanted, actor=ACTOR)
+    found = identities.authenticate_token(db, text)
     assert found is not None
     assert found.scopes == ["events", "metrics"]
     (logged,) = list_actions(db).rows

@@ -13,7 +13,7 @@ from psycopg import Connection
 from fencepost.access.passwords import hash_password
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import User
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, add, log_in
 
@@ -28,11 +28,11 @@ def test_user_names_are_unique_ignoring_case_spacing_and_unicode_form(db: Connec
     found = add(db, " Dana  Scully ")
     assert found.name == "Dana Scully"
     for alike in ("dana scully", "DANA SCULLY", "\uff24\uff41na Scully"):
-        assert accounts.get_user_by_name(db, alike) == found
+        assert identities.get_user_by_name(db, alike) == found
         with pytest.raises(ConflictError, match="already"):
             add(db, alike)
-    assert accounts.list_users(db) == [found]
-    assert accounts.get_user_by_id(db, found.id) == found
+    assert identities.list_users(db) == [found]
+    assert identities.get_user_by_id(db, found.id) == found
 
 
 @pytest.mark.parametrize("name", ["", " ", "a\0b", "x" * 65, "\ud800", "a\x1b[0m"])
@@ -43,7 +43,7 @@ def test_a_blank_too_long_or_unprintable_user_name_is_rejected(
         add(db, name)
     assert caught.value.field == "name"
     with pytest.raises(NotFoundError):
-        accounts.get_user_by_name(db, name)
+        identities.get_user_by_name(db, name)
 
 
 def test_an_unknown_role_is_rejected(db: Connection[Any]) -> None:
@@ -56,43 +56,45 @@ def test_an_unknown_role_is_rejected(db: Connection[Any]) -> None:
 def test_the_last_admin_cannot_be_demoted_or_disabled(db: Connection[Any]) -> None:
     dana, eve = add(db, "dana").id, add(db, "eve", role="operator").id
     with pytest.raises(ConflictError, match="last admin"):
-        accounts.set_role(db, dana, "viewer", actor=ACTOR)
+        identities.set_role(db, dana, "viewer", actor=ACTOR)
     with pytest.raises(ConflictError, match="last admin"):
-        accounts.disable_user(db, dana, actor=ACTOR)
-    assert accounts.set_role(db, dana, "admin", actor=ACTOR).role == "admin"
-    accounts.set_role(db, eve, "admin", actor=ACTOR)
-    assert accounts.set_role(db, dana, "viewer", actor=ACTOR).role == "viewer"
+        identities.disable_user(db, dana, actor=ACTOR)
+    assert identities.set_role(db, dana, "admin", actor=ACTOR).role == "admin"
+    identities.set_role(db, eve, "admin", actor=ACTOR)
+    assert identities.set_role(db, dana, "viewer", actor=ACTOR).role == "viewer"
     with pytest.raises(ConflictError, match="last admin"):
-        accounts.disable_user(db, eve, actor=ACTOR)
-    accounts.set_role(db, dana, "admin", actor=ACTOR)
-    assert accounts.disable_user(db, eve, actor=ACTOR).disabled_at is not None
+        identities.disable_user(db, eve, actor=ACTOR)
+    identities.set_role(db, dana, "admin", actor=ACTOR)
+    assert identities.disable_user(db, eve, actor=ACTOR).disabled_at is not None
     with pytest.raises(ConflictError, match="last admin"):
-        accounts.set_role(db, dana, "operator", actor=ACTOR)
-    assert accounts.enable_user(db, eve, actor=ACTOR).disabled_at is None
+        identities.set_role(db, dana, "operator", actor=ACTOR)
+    assert identities.enable_user(db, eve, actor=ACTOR).disabled_at is None
 
 
 def test_two_admins_cannot_demote_each_other_concurrently(superuser_url: str) -> None:
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
         dana, eve = add(one, "dana").id, add(one, "eve").id
         one.commit()
-        accounts.set_role(one, eve, "viewer", actor=ACTOR)
+        identities.set_role(one, eve, "viewer", actor=ACTOR)
         other.execute("SET lock_timeout = '50ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            accounts.set_role(other, dana, "viewer", actor=ACTOR)
+            identities.set_role(other, dana, "viewer", actor=ACTOR)
         other.rollback()
         one.commit()
         with pytest.raises(ConflictError):
-            accounts.set_role(other, dana, "viewer", actor=ACTOR)
+            identities.set_role(other, dana, "viewer", actor=ACTOR)
 
 
 CHANGES: dict[str, Change] = {
-    "user.set_role": lambda db, user: accounts.set_role(db, user.id, "viewer", actor=ACTOR),
-    "user.set_password": lambda db, user: accounts.set_password(
+    "user.set_role": lambda db, user: identities.set_role(db, user.id, "viewer", actor=ACTOR),
+    "user.set_password": lambda db, user: identities.set_password(
         db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR
     ),
-    "user.reset_password": lambda db, user: accounts.reset_password(db, user.id, "-", actor=ACTOR),
-    "user.disable": lambda db, user: accounts.disable_user(db, user.id, actor=ACTOR),
-    "user.enable": lambda db, user: accounts.enable_user(db, user.id, actor=ACTOR),
+    "user.reset_password": lambda db, user: identities.reset_password(
+        db, user.id, "-", actor=ACTOR
+    ),
+    "user.disable": lambda db, user: identities.disable_user(db, user.id, actor=ACTOR),
+    "user.enable": lambda db, user: identities.enable_user(db, user.id, actor=ACTOR),
 }
 
 
@@ -124,7 +126,7 @@ def test_an_unknown_user_is_not_found(db: Connection[Any], action: str) -> None:
 def test_setting_an_unchanged_role_keeps_the_users_sessions(db: Connection[Any]) -> None:
     user = add(db)
     session = logins.open_session(db, user.id)
-    assert accounts.set_role(db, user.id, "admin", actor=ACTOR) == user
+    assert identities.set_role(db, user.id, "admin", actor=ACTOR) == user
     assert logins.read_session(db, session) == user
 
 
@@ -132,15 +134,15 @@ def test_a_password_reset_invalidates_the_password_and_returns_a_login_link(
     db: Connection[Any],
 ) -> None:
     user = add(db)
-    _, link = accounts.reset_password(db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR)
+    _, link = identities.reset_password(db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR)
     assert log_in(db, "dana").user is None
     entered = logins.redeem_login_link(db, link)
     assert entered.user == user
     assert [one.by_link for one in logins.list_sessions(db, user.id)] == [True]
     add(db, "root")
-    accounts.disable_user(db, user.id, actor=ACTOR)
+    identities.disable_user(db, user.id, actor=ACTOR)
     with pytest.raises(ConflictError, match="disabled"):
-        accounts.reset_password(db, user.id, HASH, actor=ACTOR)
+        identities.reset_password(db, user.id, HASH, actor=ACTOR)
 
 
 def test_adding_a_user_outside_a_transaction_is_rejected(db_url: str) -> None:

@@ -17,7 +17,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.deliveries.states import State
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.connections import connect
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.statistics import rollups
@@ -106,9 +106,9 @@ def test_every_page_and_region_loads_with_synthetic_history(
 ) -> None:
     app = create_app(settings(db_url))
     with history.transaction():
-        user = accounts.add_user(history, "dana", password_hash="-", role="admin", actor="test")
+        user = identities.add_user(history, "dana", password_hash="-", role="admin", actor="test")
         session = logins.open_session(history, user.id)
-        token = accounts.create_token(history, "ci", role="admin", actor="test")[1]
+        token = identities.create_token(history, "ci", role="admin", actor="test")[1]
     samples = read_samples([history])
     client = app.test_client()
     client.set_cookie("fencepost_session", session)

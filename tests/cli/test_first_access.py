@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.cli.migrate import set_up_first_access
 from fencepost.cli.session import Session
-from fencepost.store.access.accounts import authenticate_token
+from fencepost.store.access.identities import authenticate_token
 from support.waiting import LIMIT
 
 pytestmark = pytest.mark.slow

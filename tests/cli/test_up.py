@@ -21,7 +21,7 @@ import requests
 
 from fencepost.demo.customers import ENDPOINTS
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.store.access.accounts import authenticate_token, create_token
+from fencepost.store.access.identities import authenticate_token, create_token
 from support.hosting import read_only_variables
 from support.local import Command, processes_of, wait_until_nothing_runs
 from support.ports import free_port

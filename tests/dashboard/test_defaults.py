@@ -2,7 +2,7 @@
 
 import pytest
 
-from fencepost.store.access.accounts import create_token
+from fencepost.store.access.identities import create_token
 from fencepost.store.configuration.snapshot import read_all_subscriptions
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.urls import url_warnings

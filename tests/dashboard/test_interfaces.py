@@ -12,7 +12,7 @@ import pytest
 from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Replay
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.sending import bulk, discards, fanout, replays
 from support.commands import Commands
@@ -275,8 +275,8 @@ def prepare(records, before):
     records.user(tenant)
     with conn.transaction():
         describe(conn, f"{tenant}.paid")
-        token, _ = accounts.create_token(conn, tenant, role="viewer", **by)
-        user = accounts.get_user_by_name(conn, tenant).id
+        token, _ = identities.create_token(conn, tenant, role="viewer", **by)
+        user = identities.get_user_by_name(conn, tenant).id
         replay = None
         if before.endswith("replay"):
             draft = replays.draft_replay(conn, DeliveryFilter(sub=(sub,)), reason="fixed", **by)
@@ -293,7 +293,7 @@ def prepare(records, before):
             "removed": lambda: subscriptions.remove_subscription(conn, sub, **by),
             "tenant paused": lambda: tenants.pause_tenant(conn, tenant, reason=None, **by),
             "tenant removed": lambda: tenants.remove_tenant(conn, tenant, **by),
-            "disabled": lambda: accounts.disable_user(conn, user, **by),
+            "disabled": lambda: identities.disable_user(conn, user, **by),
         }.get(before, int)()
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", dead)
     return {

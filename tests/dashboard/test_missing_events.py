@@ -20,7 +20,7 @@ import pytest
 from fencepost.producer import Producer
 from fencepost.publish import publish as publish_from_python
 from fencepost.publish import publish_internal_events
-from fencepost.store.access.accounts import create_token
+from fencepost.store.access.identities import create_token
 from fencepost.store.health import accounts, alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import backfills, discards

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from fencepost.receiver import Custom, NoMatchError, verify
-from fencepost.store.access.accounts import create_token
+from fencepost.store.access.identities import create_token
 from fencepost.store.configuration.snapshot import read_all_subscriptions
 from fencepost.subscriptions import signing
 from fencepost.worker.worker import Worker

@@ -20,7 +20,7 @@ from fencepost.dashboard import auth
 from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.operations.context import is_configuration_change
 from fencepost.shapes import NOT_IN_FORCE
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.configuration import event_types, subscriptions, tenants
 from fencepost.store.fleet import edits
 from fencepost.worker.worker import Worker
@@ -197,9 +197,9 @@ def prepare(records, keyring, edit, receiver):
             event_types.add_event_type(conn, fields, actor="test")
         elif edit.action.startswith("user."):
             records.user(tenant)
-            values["user_id"] = accounts.get_user_by_name(conn, tenant).id
+            values["user_id"] = identities.get_user_by_name(conn, tenant).id
         elif edit.action.startswith("token."):
-            token, _ = accounts.create_token(
+            token, _ = identities.create_token(
                 conn, tenant, role="customer", tenant=tenant, actor="a"
             )
             values["token_id"] = token.id

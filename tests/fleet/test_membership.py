@@ -7,7 +7,7 @@ from psycopg.conninfo import make_conninfo
 import fencepost
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.producer import Producer
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.connections import connect
 from fencepost.store.fleet import report_row_changes_to_owner
@@ -109,7 +109,7 @@ def test_pause_and_token_use_are_reported_when_the_owner_is_back(fleet, settings
         with WorkerThread(Worker(settings(fleet.b.url))):
             eventually(lambda: fleet.b.value("SELECT state = 'paused' FROM webhook_subscriptions"))
             with connect(fleet.b.url, role="dashboard") as conn:
-                assert accounts.authenticate_token(conn, token)
+                assert identities.authenticate_token(conn, token)
             fleet.a.start()
             eventually(lambda: not fleet.b.rows("SELECT FROM webhook_reports"))
     assert "410" in fleet.a.value("SELECT paused_reason FROM webhook_subscriptions")

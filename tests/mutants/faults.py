@@ -943,7 +943,7 @@ FAULTS: Final = [
     ),
     Fault(
         "half a token passes as a given one",
-        "fencepost/store/access/accounts.py",
+        "fencepost/store/access/identities.py",
         'f"given {text}"',
         "text",
         ("tests/cli/test_first_access.py",),

@@ -10,7 +10,7 @@ from fencepost import publish
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.producer import Producer
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.connections import configure_migration_session, connect, connect_without_role
 from support.commands import Commands
 from support.dashboard import Api
@@ -59,7 +59,7 @@ def test_fencepost_connections_turn_synchronous_commit_on(db_url):
 @pytest.mark.usefixtures("off")
 def test_the_api_and_the_command_line_commit_durably(records, db_url, settings, environ):
     with records.conn.transaction():
-        token = accounts.create_token(records.conn, "ci", role="admin", actor="test")[1]
+        token = identities.create_token(records.conn, "ci", role="admin", actor="test")[1]
     commits = note_commits(records.conn, "webhook_events", "webhook_subscriptions")
     app = create_app(settings(db_url))
     api, fencepost = Api(app.test_client(), {"admin": token}), Commands(environ, db_url)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.access.accounts import USER_ROLES
+from fencepost.access.identities import USER_ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
 from fencepost.settings import SETTING_DEFINITIONS, Settings, settings_as_markdown

@@ -8,7 +8,7 @@ import pytest
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.store import queries
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.connections import connect
 from fencepost.store.schema import migrate
 from support.commands import Commands
@@ -33,7 +33,7 @@ def latin_url(server):
 @pytest.fixture
 def api(latin_url, settings):
     with connect(latin_url, role="dashboard") as conn, conn.transaction():
-        token = accounts.create_token(conn, "ci", role="admin", actor="test")[1]
+        token = identities.create_token(conn, "ci", role="admin", actor="test")[1]
     app = create_app(settings(latin_url))
     yield Api(app.test_client(), {"admin": token})
     with app.app_context():

@@ -17,7 +17,7 @@ from fencepost.deliveries.filters import (
     DeliveryFilter,
 )
 from fencepost.publish import publish
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import events
 from fencepost.store.sending import discards, fanout, replays
@@ -170,7 +170,7 @@ def populate(app, records, word, tenant):
         scope, by = DeliveryFilter(sub=(sub,)), {"actor": word, "reason": word}
         replay = replays.start_replay(conn, replays.draft_replay(conn, scope, **by).id, **by)
         discard = discards.draft_discard(conn, scope, **by)
-        made, _ = accounts.create_token(conn, word, role="viewer", tenant=bound, actor=word)
+        made, _ = identities.create_token(conn, word, role="viewer", tenant=bound, actor=word)
     ids = {
         "subscription_id": sub, "event_id": event, "delivery_id": delivery, "replay_id": replay.id,
         "discard_id": discard.id, "token_id": made.id, "user_id": uuid4(), "word": word,

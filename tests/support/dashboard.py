@@ -17,7 +17,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
-from fencepost.store.access.accounts import make_portal_link
+from fencepost.store.access.identities import make_portal_link
 from support import leftovers
 from support.records import Records
 from support.waiting import eventually

@@ -12,7 +12,7 @@ from fencepost.dashboard.auth import is_portal_only_view
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import Discard, Replay
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.configuration import subscriptions
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.health import mail
@@ -219,8 +219,8 @@ def portal_page_paths(records: Records) -> PagePaths:
         by = {"actor": f"user {INSIDE}", "reason": INSIDE}
         deliveries.discard_delivery(records.conn, given_up, **by)
         subscriptions.pause_subscription(records.conn, paused, **by)
-        accounts.create_token(records.conn, INSIDE, role="viewer", tenant="acme", actor=INSIDE)
-        accounts.create_token(records.conn, "ci", role="customer", tenant="acme", actor=INSIDE)
+        identities.create_token(records.conn, INSIDE, role="viewer", tenant="acme", actor=INSIDE)
+        identities.create_token(records.conn, "ci", role="customer", tenant="acme", actor=INSIDE)
         records.conn.execute(
             "INSERT INTO webhook_event_types (name, internal) VALUES (%s, true)", (INSIDE,)
         )

@@ -25,7 +25,7 @@ from fencepost.stats.figures import (
     DurationKind,
 )
 from fencepost.stats.histograms import bucket_of_duration
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
 from fencepost.store.schema import head_revision
@@ -70,7 +70,7 @@ class Records:
     def user(self, name: str = "dana", role: str = "operator") -> str:
         """Add a user with the password ``PASSWORD`` and return a session cookie."""
         with self.conn.transaction():
-            added = accounts.add_user(
+            added = identities.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
             )
             return logins.open_session(self.conn, added.id)
@@ -78,7 +78,7 @@ class Records:
     def link(self, name: str = "root", role: str = "admin") -> str:
         """Create a single-use login link."""
         with self.conn.transaction():
-            added = accounts.add_user(
+            added = identities.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
             )
             return logins.make_login_link_token(self.conn, added.id)
@@ -86,7 +86,7 @@ class Records:
     def token(self, role: str = "viewer", *, scopes: Collection[str] = (), **more: Any) -> str:
         """Create an API token, optionally for one ``tenant``."""
         with self.conn.transaction():
-            return accounts.create_token(
+            return identities.create_token(
                 self.conn, f"ci {role}", role=role, scopes=scopes or None, actor="test", **more
             )[1]
 

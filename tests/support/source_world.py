@@ -15,7 +15,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.relay.sources import SourceSettings
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.sources import add_source
 from support.dashboard import Api
@@ -181,8 +181,8 @@ class SourceWorld:
             self._stack.callback(db.engine.dispose)
         self._stack.callback(app.extensions["fencepost"].hub.stop_and_wait)
         with (conn := self.simulation.root).transaction():
-            _, token = accounts.create_token(conn, "robot", role="admin", actor="x")
-            dana = accounts.add_user(conn, "dana", password_hash="!", role="admin", actor="x")
+            _, token = identities.create_token(conn, "robot", role="admin", actor="x")
+            dana = identities.add_user(conn, "dana", password_hash="!", role="admin", actor="x")
             session = logins.open_session(conn, dana.id)
         self._browser = app.test_client()
         self._browser.set_cookie("fencepost_session", session)

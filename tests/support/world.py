@@ -22,7 +22,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.ids import uuid7
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.producer import Producer
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from support.dashboard import Api, form_token
 from support.invariants import check
 from support.judge import Judge
@@ -128,8 +128,10 @@ class World:
         self._enter(patch("fencepost.worker.smtp.send_email", self._take_mail))
         with self.simulation.root.transaction():
             conn = self.simulation.root
-            self._dana = accounts.add_user(conn, "dana", password_hash="!", role="admin", actor="x")
-            _, token = accounts.create_token(conn, "robot", role="admin", actor="x")
+            self._dana = identities.add_user(
+                conn, "dana", password_hash="!", role="admin", actor="x"
+            )
+            _, token = identities.create_token(conn, "robot", role="admin", actor="x")
         self.calls = Api(self._app.test_client(), {"admin": token})
         self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
         self.simulation.beat()

@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.installation import environment
 from fencepost.store.publishing import compression, publish
 from fencepost.text import quote_for_shell
@@ -149,7 +149,7 @@ def check_an_admin_has_password(
     """Check that an admin can log in while the OpenID provider is down."""
     if settings.oidc_issuer and not any(
         user.role == "admin" and user.issuer is None and user.disabled_at is None
-        for user in accounts.list_users(conn)
+        for user in identities.list_users(conn)
     ):
         yield warning(
             "single sign-on",

@@ -9,7 +9,7 @@ from psycopg import Connection
 
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
-from fencepost.store.access.accounts import list_tokens
+from fencepost.store.access.identities import list_tokens
 
 # A token that is identical to one created within this time counts as an accident. After that, it
 # counts as a deliberate replacement.

@@ -21,7 +21,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.access.accounts import SESSION_LIFETIME_SECONDS, normalize_user_name
+from fencepost.access.identities import SESSION_LIFETIME_SECONDS, normalize_user_name
 from fencepost.access.passwords import password_matches
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NotFoundError
@@ -31,7 +31,7 @@ from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_valu
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements(
-    "access/logins.sql", user_columns=load_named_statements("access/accounts.sql").user_columns
+    "access/logins.sql", user_columns=load_named_statements("access/identities.sql").user_columns
 )
 
 SESSION_IDLE_TIMEOUT: Final = timedelta(minutes=30)

@@ -25,7 +25,7 @@ from fencepost.models import (
     Tenant,
     TenantHealthStats,
 )
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.fleet import read_fleet
 from fencepost.store.history.audit import (
     require_transaction,
@@ -243,7 +243,7 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     for table in ("webhook_replays", "webhook_discards"):
         conn.execute(sql.SQL(_SQL.cancel_bulk_actions).format(table=sql.Identifier(table)), params)
     conn.execute(_SQL.remove_tenant, params)
-    accounts.end_tenant_access(conn, tenant)
+    identities.end_tenant_access(conn, tenant)
     while refusals.erase_for_removed_tenants(conn):
         pass
     return _audit_and_reload_tenant(conn, "remove", tenant, actor, {"endpoints": endpoints})

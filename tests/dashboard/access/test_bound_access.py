@@ -16,7 +16,7 @@ from fencepost.dashboard.live import SseSubscriber, poll_targets_of_streams, sig
 from fencepost.dashboard.ui import lists
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.schema import migrate
 from fencepost.store.sending import discards, replays
@@ -38,7 +38,7 @@ def subs(records):
 
 def remove(records, tenant):
     records.conn.execute("UPDATE webhook_tenants SET removed_at = now() WHERE id = %s", (tenant,))
-    accounts.end_tenant_access(records.conn, tenant)
+    identities.end_tenant_access(records.conn, tenant)
 
 
 def test_any_tenant_id_round_trips_through_a_url(app):

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.access.accounts import TOKEN_SCOPES
+from fencepost.access.identities import TOKEN_SCOPES
 from support import factories
 from support.caller import Caller, populate
 from support.dashboard import Api

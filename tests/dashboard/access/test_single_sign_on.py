@@ -15,7 +15,7 @@ from fencepost.access import oidc
 from fencepost.access.passwords import hash_password, password_matches
 from fencepost.errors import ConflictError
 from fencepost.operations.checks.settings import check_an_admin_has_password, check_openid_provider
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 from support.openid import run_provider
 
 pytestmark = pytest.mark.slow
@@ -58,7 +58,7 @@ def log_in(app, provider):
 
 
 def users(records):
-    return [(user.name, user.role) for user in accounts.list_users(records.conn)]
+    return [(user.name, user.role) for user in identities.list_users(records.conn)]
 
 
 def audit(records):
@@ -162,7 +162,7 @@ def test_subjects_with_the_same_name_become_separate_users(log_in, provider, rec
         ("dana (3)", "viewer"),
     ]
     with records.conn.transaction():
-        other = accounts.sync_sso_user(
+        other = identities.sync_sso_user(
             records.conn, issuer="other", subject="u1", name="x", role="viewer"
         )
     assert other.name == "x"
@@ -177,8 +177,8 @@ def test_concurrent_first_logins_add_one_user(log_in, records):
 def test_disabled_user_cannot_log_in(log_in, records):
     log_in()
     with records.conn.transaction():
-        accounts.disable_user(
-            records.conn, accounts.get_user_by_name(records.conn, "dana").id, actor="cli"
+        identities.disable_user(
+            records.conn, identities.get_user_by_name(records.conn, "dana").id, actor="cli"
         )
     client, answer = log_in()
     assert (answer.status_code, is_in(client)) == (403, False)
@@ -187,7 +187,7 @@ def test_disabled_user_cannot_log_in(log_in, records):
 
 def test_sso_user_cannot_be_given_a_password_login_link_or_role(app, log_in, records, admin, post):
     client, _ = log_in()
-    conn, id_ = records.conn, accounts.get_user_by_name(records.conn, "dana").id
+    conn, id_ = records.conn, identities.get_user_by_name(records.conn, "dana").id
     assert 'type="password"' not in client.get("/settings").text
     assert post(client, "/settings/password", current="!", password=PASSWORD).status_code == 422
     assert post(app.test_client(), "/login", name="dana", password="!").status_code == 422
@@ -195,9 +195,9 @@ def test_sso_user_cannot_be_given_a_password_login_link_or_role(app, log_in, rec
     assert post(admin, f"/settings/users/{id_}/reset-password").status_code == 409
     assert post(admin, f"/settings/users/{id_}/set-role", role="admin").status_code == 409
     with pytest.raises(ConflictError), conn.transaction():
-        accounts.issue_audited_login_link(conn, id_, actor="cli")
+        identities.issue_audited_login_link(conn, id_, actor="cli")
     with pytest.raises(ConflictError), conn.transaction():
-        accounts.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
+        identities.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
     # What an older release would do.
     assert not password_matches(
         "!", records.value("SELECT min(password_hash) FROM webhook_users WHERE subject = 'u1'")
@@ -308,7 +308,7 @@ def test_passwords_work_while_the_provider_is_down(
     monkeypatch.setattr(oidc, "PROVIDER_TIMEOUT_SECONDS", 0.2)
     with records.conn.transaction():
         hashed = hash_password(PASSWORD)
-        accounts.add_user(records.conn, "root", password_hash=hashed, role="admin", actor="cli")
+        identities.add_user(records.conn, "root", password_hash=hashed, role="admin", actor="cli")
     with socket.socket() as down:
         down.bind(("127.0.0.1", 0))
         if reason == "did not answer":

@@ -24,7 +24,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.connections import connect
 from fencepost.store.sending import fanout
 from support import leftovers
@@ -96,7 +96,7 @@ def role_tokens(database: str) -> Mapping[Role, str]:
     roles: tuple[Role, ...] = ("viewer", "operator", "admin")
     with connect(database, role="dashboard") as conn, conn.transaction():
         for role in roles:
-            made[role] = accounts.create_token(conn, f"the {role}", role=role, actor="test")[1]
+            made[role] = identities.create_token(conn, f"the {role}", role=role, actor="test")[1]
     return made
 
 

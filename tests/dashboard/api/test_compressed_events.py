@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.producer import NewEvent
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.publishing.publish import HttpPublishRequest
 from support.payloads import invoice, is_compressed
@@ -29,7 +29,7 @@ def test_payload_published_through_flask_is_compressed(app, owner, records, api_
 
 def test_payload_published_in_a_group_commit_is_compressed(app, owner, api_settings):
     with owner.transaction():
-        token, _ = accounts.create_token(owner, "shared", role="operator", actor="test")
+        token, _ = identities.create_token(owner, "shared", role="operator", actor="test")
     call = HttpPublishRequest(token.id, NewEvent("a.b", invoice()))
     with closing(GroupCommitter(app.extensions["fencepost"])) as committer:
         id_ = eventually(lambda: committer.publish([call])[0])

@@ -20,7 +20,7 @@ from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.encryption.keyring import Keyring
 from fencepost.producer import NewEvent
 from fencepost.settings import Settings
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.history import events
 from fencepost.store.publishing.publish import HttpPublishRequest
 from fencepost.store.sending import workers
@@ -33,7 +33,7 @@ TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 def make_token(owner, tenant=None):
     with owner.transaction():
-        return accounts.create_token(owner, "shop", role="operator", tenant=tenant, actor="test")
+        return identities.create_token(owner, "shop", role="operator", tenant=tenant, actor="test")
 
 
 def read(connection):

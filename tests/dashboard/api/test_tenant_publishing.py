@@ -16,7 +16,7 @@ from psycopg.types.json import Jsonb
 from fencepost.client import Fencepost
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.worker.worker import Worker
 from support import invariants, libraries
 from support.commands import Commands
@@ -190,7 +190,9 @@ def test_the_parameters_of_a_batch_apply_to_its_lines(api):
 
 def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
     with owner.transaction():
-        _, token = accounts.create_token(owner, "bound", role="operator", tenant="b", actor="test")
+        _, token = identities.create_token(
+            owner, "bound", role="operator", tenant="b", actor="test"
+        )
     headers = {"Authorization": f"Bearer {token}"}
     for each in (
         api.publish(TYPE, b"{}", headers=headers),
@@ -209,7 +211,7 @@ def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
 
 def test_new_schema_applies_immediately_and_only_operators_see_findings(api, owner, commands):
     with owner.transaction():
-        _, token = accounts.create_token(
+        _, token = identities.create_token(
             owner, "checked", role="operator", tenant="c", actor="test"
         )
     bound = {"Authorization": f"Bearer {token}"}

@@ -10,7 +10,7 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.expressions.bodies import encode_request_body
 from fencepost.receiver import Custom, verify
-from fencepost.store.access.accounts import create_token
+from fencepost.store.access.identities import create_token
 from fencepost.store.configuration.subscriptions import get_subscription, pause_subscription
 from fencepost.worker.worker import Worker
 from support.commands import Commands, findings

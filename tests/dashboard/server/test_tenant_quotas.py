@@ -71,7 +71,7 @@ def test_cached_credential_over_its_quota_gets_429_without_a_query(
 ):
     api = api_of(app, records, "acme")
     api.get("/subscriptions")
-    monkeypatch.delattr("fencepost.store.access.accounts.authenticate_token")
+    monkeypatch.delattr("fencepost.store.access.identities.authenticate_token")
     with state.pages.hold_slot("acme"):
         assert api.call("GET", "/subscriptions", status=429).headers["Retry-After"] == "1"
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from fencepost.store.access.accounts import create_token
+from fencepost.store.access.identities import create_token
 from fencepost.store.history.events import read_decrypted_payload
 from support import ROOT
 from support.dashboard import start, stop

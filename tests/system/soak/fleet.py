@@ -33,7 +33,7 @@ from fencepost.publish import publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet
-from fencepost.store.access import accounts
+from fencepost.store.access import identities
 from fencepost.store.configuration.tenants import create_tenant
 from fencepost.store.connections import connect
 from support.dashboard import Api
@@ -420,7 +420,7 @@ class Operator:
 def _dashboard(run):
     """Yield a client of the API, which runs in this process."""
     with _connect(run.servers.a, "dashboard") as conn, conn.transaction():
-        _, token = accounts.create_token(conn, "soak", role="admin", actor="soak")
+        _, token = identities.create_token(conn, "soak", role="admin", actor="soak")
     app = create_app(Settings.load(run.environs["a"] | {"FENCEPOST_SECRET_KEY": "soak" * 16}))
     try:
         yield Api(app.test_client(), {"admin": token})

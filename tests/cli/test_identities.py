@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fencepost.store.access.accounts import authenticate_token, create_token
+from fencepost.store.access.identities import authenticate_token, create_token
 from support.commands import Commands
 from support.factories import HERE, log_in
 

@@ -1,4 +1,4 @@
-"""``fencepost user`` and ``fencepost token``: dashboard accounts and API tokens."""
+"""``fencepost user`` and ``fencepost token``: dashboard users and API tokens."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from operator import attrgetter
 import click
 
 from fencepost import operations as ops
-from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES, USER_ROLES
+from fencepost.access.identities import TOKEN_ROLES, TOKEN_SCOPES, USER_ROLES
 from fencepost.access.passwords import MIN_PASSWORD_LENGTH, hash_password
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
@@ -29,7 +29,7 @@ from fencepost.shapes.convert import (
     user_json,
     user_with_sessions_json,
 )
-from fencepost.store.access.accounts import get_user_by_name, list_tokens, list_users
+from fencepost.store.access.identities import get_user_by_name, list_tokens, list_users
 from fencepost.store.access.logins import list_sessions
 from fencepost.text import format_count_with_noun
 

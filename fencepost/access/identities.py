@@ -31,7 +31,7 @@ TOKEN_SCOPES: Final = (
 )  # fmt: skip
 """The parts of the API that a token can be limited to. Most are a route's first path segment."""
 
-MAX_ACCOUNT_NAME_LENGTH: Final = 64  # characters in a user or token name
+MAX_NAME_LENGTH: Final = 64  # characters in a user or token name
 MAX_PORTAL_DISPLAY_NAME_LENGTH: Final = (
     128  # characters in the user and tenant names of a portal link
 )
@@ -43,9 +43,9 @@ SESSION_LIFETIME_SECONDS: Final = 12 * 3600
 
 def check_user_name(name: object) -> str:
     """Validate a user name and return it as one NFKC-normalized line."""
-    line = check_single_line_text(name, field="name", max_length=MAX_ACCOUNT_NAME_LENGTH)
+    line = check_single_line_text(name, field="name", max_length=MAX_NAME_LENGTH)
     return check_single_line_text(
-        unicodedata.normalize("NFKC", line), field="name", max_length=MAX_ACCOUNT_NAME_LENGTH
+        unicodedata.normalize("NFKC", line), field="name", max_length=MAX_NAME_LENGTH
     )
 
 

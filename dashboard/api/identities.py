@@ -23,7 +23,7 @@ from fencepost.shapes.convert import (
     user_json,
     user_with_sessions_json,
 )
-from fencepost.store.access import accounts, logins
+from fencepost.store.access import identities, logins
 
 
 @blueprint.get("/users")
@@ -31,7 +31,7 @@ from fencepost.store.access import accounts, logins
 def list_users() -> shapes.Listing[shapes.User]:
     """List users by name, including disabled ones. Not paginated."""
     with request_transaction() as conn:
-        users = accounts.list_users(conn)
+        users = identities.list_users(conn)
     return {"data": [user_json(user) for user in users], "next": None, "prev": None}
 
 
@@ -50,7 +50,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
     """Get a user and their open sessions."""
     id_ = parse_path_id(user_id, "user")
     with request_transaction() as conn:
-        user = accounts.get_user_by_id(conn, id_)
+        user = identities.get_user_by_id(conn, id_)
         sessions = logins.list_sessions(conn, id_)
     return user_with_sessions_json(user, sessions)
 
@@ -115,7 +115,7 @@ def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
     with request_transaction() as conn:
-        tokens = accounts.list_tokens(conn, tenant=request.args.get("tenant"))
+        tokens = identities.list_tokens(conn, tenant=request.args.get("tenant"))
     return {"data": [api_token_json(token) for token in tokens], "next": None, "prev": None}
 
 

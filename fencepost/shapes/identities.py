@@ -8,8 +8,8 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost.access.accounts import (
-    MAX_ACCOUNT_NAME_LENGTH,
+from fencepost.access.identities import (
+    MAX_NAME_LENGTH,
     MAX_TOKEN_LIFETIME_DAYS,
     TOKEN_ROLES,
     TOKEN_SCOPES,
@@ -37,7 +37,7 @@ Scopes: TypeAlias = Annotated[
     ),
 ]
 Name: TypeAlias = Annotated[
-    str, Meta(max_length=MAX_ACCOUNT_NAME_LENGTH, examples=["Dana"], extra_json_schema=LINE)
+    str, Meta(max_length=MAX_NAME_LENGTH, examples=["Dana"], extra_json_schema=LINE)
 ]
 
 

@@ -20,11 +20,11 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.access.accounts import (
+from fencepost.access.identities import (
     CUSTOMER_ROLE,
     CUSTOMER_SCOPES,
     DEFAULT_PORTAL_LINK_TTL_SECONDS,
-    MAX_ACCOUNT_NAME_LENGTH,
+    MAX_NAME_LENGTH,
     MAX_PORTAL_DISPLAY_NAME_LENGTH,
     MAX_TOKEN_LIFETIME_DAYS,
     SESSION_LIFETIME_SECONDS,
@@ -54,7 +54,7 @@ from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_datab
 from fencepost.store.queries import load_named_statements
 from fencepost.text import check_single_line_text
 
-_SQL = load_named_statements("access/accounts.sql")
+_SQL = load_named_statements("access/identities.sql")
 _UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
 _BOUND_TOKENS_TABLE = "webhook_tenant_tokens"
 
@@ -196,7 +196,7 @@ def _numbered_user_name_variants(name: str) -> Iterator[str]:
     line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
     for number in count(1):
         suffix = f" ({number})" if number > 1 else ""
-        yield escape_and_truncate(line, limit=MAX_ACCOUNT_NAME_LENGTH - len(suffix)) + suffix
+        yield escape_and_truncate(line, limit=MAX_NAME_LENGTH - len(suffix)) + suffix
 
 
 def _refuse_if_sso_user(
@@ -273,7 +273,7 @@ def create_token(
         _check_lifetime_within_parent(life, parent.expires_at - read_database_time(conn))
     secret = secrets.token_urlsafe(32)
     params = {
-        "name": check_single_line_text(name, field="name", max_length=MAX_ACCOUNT_NAME_LENGTH),
+        "name": check_single_line_text(name, field="name", max_length=MAX_NAME_LENGTH),
         "role": validate_role_name(role, TOKEN_ROLES),
         "scopes": scopes,
         "secret_hash": _hash_api_token_secret(secret, role),
