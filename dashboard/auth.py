@@ -32,7 +32,7 @@ from fencepost.models import ApiToken
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
 from fencepost.store.access import identities, logins
 from fencepost.store.history.audit import CURRENT_HTTP_REQUEST, RequestIdAndAddress
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.text import quote_tenant_for_url_path
 
 _BEARER_PREFIX: Final = "bearer "

@@ -19,6 +19,7 @@ from fencepost.deliveries.pagination import CursorCodec
 from fencepost.encryption.keyring import Keyring
 from fencepost.producer import Producer
 from fencepost.settings import Settings
+from fencepost.text import capitalize_first
 
 PORTAL_PATH: Final = "/portal"
 # In a portal request, the WSGI environment holds the portal's root path under this key.
@@ -120,7 +121,7 @@ def portal_or_dashboard_noun(noun: str) -> str:
         return noun
     portal_noun = _PORTAL_TERM_BY_OPERATOR_TERM.get(noun.lower(), noun)
     if noun[:1].isupper():
-        return portal_noun[:1].upper() + portal_noun[1:]
+        return capitalize_first(portal_noun)
     return portal_noun
 
 

@@ -221,3 +221,20 @@ def format_count_with_noun(number: int, singular: str, irregular_plural: str | N
     plural_form = irregular_plural or singular + "s"
     noun = singular if number == 1 else plural_form
     return f"{number:,} {noun}"
+
+
+def format_duration(ms: float) -> str:
+    """Format a duration: ``380 ms``, ``1 min 38 s``, ``4 h 02 min``. Mirrored in app.js."""
+    seconds = ms / 1000
+    if seconds < 1:
+        return f"{ms:.0f} ms"
+    if seconds < 60:  # noqa: PLR2004 - seconds in a minute
+        return f"{seconds:.2f}".rstrip("0").rstrip(".") + " s"
+    minutes, second = divmod(round(seconds), 60)
+    hours, minute = divmod(minutes, 60)
+    days, hour = divmod(hours, 24)
+    if days:
+        return f"{days} d {hour:02d} h"
+    if hours:
+        return f"{hours} h {minute:02d} min"
+    return f"{minute} min {second:02d} s" if second else f"{minute} min"

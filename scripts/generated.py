@@ -35,7 +35,7 @@ from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.subscriptions.options import options_as_markdown
 from fencepost.subscriptions.states import changes_as_markdown
 from fencepost.worker import metrics as worker_metrics

@@ -9,7 +9,7 @@ from psycopg import Connection
 
 from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.health import tracking
-from fencepost.store.lists import force_index_order
+from fencepost.store.rows import force_index_order
 from fencepost.store.sending import deferrals
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection

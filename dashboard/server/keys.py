@@ -12,8 +12,8 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.server import admission
 from fencepost.encryption.kms import KeyPurpose
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL: Final = load_named_statements("configuration/keys.sql")
 

@@ -26,7 +26,7 @@ from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.deliveries.unsent import UnsentScope, is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, replays
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)

@@ -28,7 +28,7 @@ from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import layout, zones
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 
 VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
 """Varying on htmx's headers keeps caches from serving a fragment in place of a whole page."""

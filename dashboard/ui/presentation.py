@@ -15,7 +15,6 @@ from fencepost.deliveries.explanation import (
     DEFERRAL_LABELS,
     FENCED_OUT_LABEL,
     describe_wait_reason,
-    format_duration,
     format_sending_limits,
 )
 from fencepost.deliveries.reasons import REASON_BY_CODE, WORDING_BY_WAIT
@@ -33,6 +32,7 @@ from fencepost.models import (
     TrailRow,
 )
 from fencepost.relay.sources import SourceState
+from fencepost.text import format_duration
 
 _MINUTE_SECONDS: Final = 60
 _HOUR_SECONDS: Final = 3600

@@ -51,7 +51,7 @@ from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.each_node import latest_time
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.statistics.dead_groups import read_last_dlq_entry_time
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,

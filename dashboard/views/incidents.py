@@ -28,7 +28,7 @@ from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
 from fencepost.health.story import incident_headline
 from fencepost.operations.accounts import MoreThanShownError, count_lacks, read_breakdown
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 
 blueprint = Blueprint("incidents", __name__)
 

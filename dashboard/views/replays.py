@@ -31,7 +31,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Replay
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk
 
 blueprint = Blueprint("replays", __name__)

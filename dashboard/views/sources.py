@@ -19,8 +19,8 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
-from fencepost.store.lists import read_database_time
 from fencepost.store.relay.refusals import RefusedRowSelection
+from fencepost.store.rows import read_database_time
 
 blueprint = Blueprint("sources", __name__)
 

@@ -32,7 +32,7 @@ from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import read_old_secrets_expiry
 from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.history.event_log import EventListFilter
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending.bodies import ExpressionTrialResult
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing

@@ -47,7 +47,7 @@ from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import tenants
 from fencepost.store.fleet.moves import list_unfinished_moves
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.statistics import backlog, endpoints
 
 blueprint = Blueprint("tenants", __name__)

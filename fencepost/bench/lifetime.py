@@ -42,9 +42,9 @@ from fencepost.bench.transaction import (
 )
 from fencepost.errors import SettingsError
 from fencepost.store.connections import connect_without_role
-from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value, read_database_time
 
 COST_LABELS: Final = {
     "postgres_cpu_ms": "PostgreSQL's CPU, ms",

@@ -37,8 +37,8 @@ from fencepost.bench.traffic import run_tenant_traffic_benchmarks
 from fencepost.bench.transaction import measure_transactional_publish
 from fencepost.errors import FencepostError
 from fencepost.store.history.verify import ProgressBarFactory, verify_database
-from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_named_statements as load_sql
+from fencepost.store.rows import read_database_time
 
 _SQL: Final = load_sql("bench.sql")
 _RESOURCE_SAMPLE_SECONDS: Final = 0.1

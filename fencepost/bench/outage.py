@@ -23,8 +23,8 @@ from fencepost.bench.measure import DeliveriesStalledError
 from fencepost.bench.plan import DEFAULT_EVENTS_PER_SECOND, BenchmarkPlan
 from fencepost.bench.receivers import RecordingReceiver, recording_receiver
 from fencepost.bench.results import LatencyPercentiles
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value
 
 _CROWD_LABELS: Final = {
     "alone_ms": "the others' p99 alone, ms",

@@ -28,9 +28,9 @@ from fencepost.bench.transaction import (
 )
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.connections import connect_without_role
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.store.rows import fetch_value
 
 _SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"

@@ -17,8 +17,8 @@ from fencepost.bench.plan import BenchmarkPlan
 from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import build_timeline
 from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
-from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value, read_database_time
 
 _SQL: Final = load_named_statements("bench.sql")
 # The receiver must be this many times faster than the measured rate, or it may be the bottleneck.

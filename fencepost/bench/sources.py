@@ -18,9 +18,9 @@ from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import recording_receiver
 from fencepost.bench.results import ManySourcesResults, SourceDrainResults
 from fencepost.store.connections import connect_without_role
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.store.rows import fetch_value
 
 SMALL_PAYLOAD_BYTES: Final = 500
 

@@ -29,14 +29,14 @@ from fencepost.cli.terminal import (
     print_to_stderr,
     tenant_option,
 )
-from fencepost.deliveries.explanation import format_duration, format_trail
+from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
 from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
-from fencepost.text import format_count_with_noun
+from fencepost.text import format_count_with_noun, format_duration
 
 _REASON_OPTION = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _DELIVERY_ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.UUID)

@@ -29,7 +29,8 @@ from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
 )
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
+from fencepost.text import capitalize_first
 
 _CHOICES_BY_LIST_FILTER: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),
@@ -44,7 +45,7 @@ def _option_names_for_filter(parameter: FilterParameter) -> tuple[str, ...]:
 def _make_list_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]:
     flag, *aliases = _option_names_for_filter(parameter)
     choices = _CHOICES_BY_LIST_FILTER.get(parameter.name)
-    text = parameter.help[0].upper() + parameter.help[1:]
+    text = capitalize_first(parameter.help)
     if choices:
         text += f": {', '.join(choices.choices)}"
     text += "."

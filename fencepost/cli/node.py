@@ -18,12 +18,12 @@ from fencepost.cli.terminal import (
     require_typed_confirmation,
     yes_option,
 )
-from fencepost.deliveries.explanation import format_duration
 from fencepost.operations.fleet.membership import add_node, remove_node
 from fencepost.operations.fleet.nodes import open_fleet_connections
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership
 from fencepost.store.fleet.nodes import NodeHealth, SelfReportedNodeStatus
+from fencepost.text import format_duration
 
 
 def _require_host_and_dbname(text: str) -> str:

@@ -25,7 +25,6 @@ from fencepost.cli.terminal import (
     require_typed_confirmation,
     yes_option,
 )
-from fencepost.deliveries.explanation import format_duration
 from fencepost.files import read_all_within_limit
 from fencepost.operations.configuration.reading import read_referenced_file
 from fencepost.operations.context import OperationContext
@@ -34,11 +33,11 @@ from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, S
 from fencepost.settings import values
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import convert
-from fencepost.store.lists import read_database_time
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.refusals import RefusedRowSelection
+from fencepost.store.rows import read_database_time
 from fencepost.subscriptions.credentials import MAX_CREDENTIAL_FILE_BYTES
-from fencepost.text import escape_to_one_line
+from fencepost.text import escape_to_one_line, format_duration
 
 _SOURCE_NAME_ARGUMENT = click.argument("name")
 _REFUSAL_CODE_OPTION_TYPE = click.Choice([*map(str, RefusalCode)])

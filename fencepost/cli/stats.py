@@ -18,7 +18,6 @@ from fencepost.cli.terminal import (
     print_table,
     tenant_option,
 )
-from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import WaitReason
 from fencepost.errors import InvalidInputError
@@ -29,6 +28,7 @@ from fencepost.stats.figures import Stats
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.store.statistics.figures import resolve_time_window, sum_stats_across_nodes
+from fencepost.text import format_duration
 
 _COUNT_FIELD_BY_LABEL: Final = {
     "attempts": "attempts",

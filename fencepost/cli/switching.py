@@ -33,7 +33,7 @@ from fencepost.subscriptions import templates
 from fencepost.subscriptions.conventions import check_signature_and_templates
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.signing import SIGNATURE_OPTION_NAMES
-from fencepost.text import escape_to_one_line
+from fencepost.text import capitalize_first, escape_to_one_line
 
 EXIT_CODE_PARTIAL_IMPORT: Final = 3
 _MAX_SKIPPED_ENTRIES_SHOWN: Final = 20
@@ -242,7 +242,7 @@ def _write_config_print_summary(
     for signature, count in draft.signatures.most_common():
         print_to_stderr(f"{count:,} will be signed as {signature.describe()}.")
     for note, count in (+draft.notes).items():
-        print_to_stderr(escape_to_one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
+        print_to_stderr(escape_to_one_line(f"{capitalize_first(note)}: {count:,}."))
     for entry in left_out[:_MAX_SKIPPED_ENTRIES_SHOWN]:
         tenant_note = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
         print_to_stderr(

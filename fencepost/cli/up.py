@@ -19,7 +19,6 @@ from fencepost.cli.migrate import set_up_first_access
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
-from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
 from fencepost.local import practice
 from fencepost.local.home import prepare_home
@@ -48,6 +47,7 @@ from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.settings import Settings
 from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
 from fencepost.store.installation.checks import read_worker_heartbeats
+from fencepost.text import format_duration
 
 _SERVICE_START_TIMEOUT_SECONDS: Final = 60.0
 _READY_POLL_INTERVAL_SECONDS: Final = 0.1

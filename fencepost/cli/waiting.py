@@ -12,7 +12,7 @@ from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.health.account import Account
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 
 _SEND_OR_DISCARD_OPTION_TYPE = click.Choice(["send", "discard"])
 

@@ -10,14 +10,13 @@ from typing import Final
 from fencepost.deliveries.explanation import (
     Explanation,
     SendingConditions,
-    format_duration,
     possibly_duplicated_attempts,
 )
 from fencepost.deliveries.reasons import FIXABLE_RELEASE_CODES, reason_for_code
 from fencepost.deliveries.states import UNDER_LEASE, Fact, State
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
-from fencepost.text import escape_to_one_line, format_timestamp
+from fencepost.text import escape_to_one_line, format_duration, format_timestamp
 
 _HINTS_BY_HTTP_STATUS: Final[Mapping[int | None, str]] = {
     **dict.fromkeys(

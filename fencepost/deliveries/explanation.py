@@ -33,7 +33,7 @@ from fencepost.models import (
     TrailRow,
     source_name_from_event_host,
 )
-from fencepost.text import escape_to_one_line, format_timestamp
+from fencepost.text import escape_to_one_line, format_duration, format_timestamp
 
 FENCED_OUT_LABEL: Final = "FENCED_OUT"  # shown in place of a state for a fenced write
 _STATE_COLUMN_WIDTH: Final = 9
@@ -579,23 +579,6 @@ def format_time_offset(offset: timedelta) -> str:
         return f"{sign}{minute:02d}:{second:02d}.{ms:03d}"
     day, hour = divmod(hours, 24)
     return f"{sign}{day}d {hour:02d}:{minute:02d}:{second:02d}.{ms:03d}"
-
-
-def format_duration(ms: float) -> str:
-    """Format a duration: ``380 ms``, ``1 min 38 s``, ``4 h 02 min``. Mirrored in app.js."""
-    seconds = ms / 1000
-    if seconds < 1:
-        return f"{ms:.0f} ms"
-    if seconds < 60:  # noqa: PLR2004 - seconds in a minute
-        return f"{seconds:.2f}".rstrip("0").rstrip(".") + " s"
-    minutes, second = divmod(round(seconds), 60)
-    hours, minute = divmod(minutes, 60)
-    days, hour = divmod(hours, 24)
-    if days:
-        return f"{days} d {hour:02d} h"
-    if hours:
-        return f"{hours} h {minute:02d} min"
-    return f"{minute} min {second:02d} s" if second else f"{minute} min"
 
 
 def describe_trail_row(row: TrailRow, *, before: TrailRow | None = None) -> str:

@@ -35,7 +35,7 @@ from fencepost.publish import publish
 from fencepost.store.connections import DatabaseRole, translate_database_errors
 from fencepost.store.history.deliveries import count_deliveries_by_state, list_deliveries
 from fencepost.store.installation.checks import read_worker_heartbeats
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 
 _SECOND_WORKER_NAME: Final = "second"
 

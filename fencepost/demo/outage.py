@@ -14,8 +14,8 @@ from fencepost.demo.customers import EVENT_INTERVAL, RETURNING_ENDPOINT
 from fencepost.demo.receivers import ReceiverServer
 from fencepost.models import Delivery
 from fencepost.store.history.deliveries import list_event_deliveries
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL: Final = load_named_statements("demo.sql")
 _WAITING_EVENTS: Final = 7

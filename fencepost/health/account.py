@@ -10,9 +10,8 @@ from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.places import Place
-from fencepost.text import format_count_with_noun
+from fencepost.text import format_count_with_noun, format_duration
 
 MAX_COUNTED: Final = 100_000
 """The cap on each count. A higher count means "more than this"."""

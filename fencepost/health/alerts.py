@@ -10,7 +10,6 @@ from types import MappingProxyType
 from typing import Final
 from uuid import UUID, uuid5
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.holds import FORGOTTEN_AFTER, Hold
 from fencepost.health.diagnosis import (
     WAIT_PROBLEM_THRESHOLD,
@@ -19,6 +18,7 @@ from fencepost.health.diagnosis import (
 )
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR, RELAPSE_WINDOW
 from fencepost.relay.sources import LAG_WARNING_SECONDS, Source
+from fencepost.text import format_duration
 
 
 class AlertKind(StrEnum):

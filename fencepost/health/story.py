@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries import customer_wording
-from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health.account import Account
@@ -25,7 +24,7 @@ from fencepost.health.incidents import (
 )
 from fencepost.health.messages import MailSendingStatus
 from fencepost.models import AuditEntry, Replay, Subscription
-from fencepost.text import capitalize_first, format_count_with_noun
+from fencepost.text import capitalize_first, format_count_with_noun, format_duration
 
 EDIT_LOOKBACK_PERIOD: Final = timedelta(hours=25)
 """An incident's timeline shows edits from this long before it began.

@@ -28,7 +28,8 @@ from fencepost.operations.fleet import portions
 from fencepost.operations.sources import count_unsent_rows
 from fencepost.store.configuration.typos import find_typos, list_known_types
 from fencepost.store.installation.checks import is_any_worker_alive
-from fencepost.store.lists import read_database_time, resolve_relative_times
+from fencepost.store.lists import resolve_relative_times
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import backfills, bulk, discards, replays, unsent
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)

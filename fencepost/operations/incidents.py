@@ -36,7 +36,7 @@ from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.installation.checks import is_any_worker_alive
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending.bulk import get_actions
 from fencepost.text import format_count_with_noun
 

@@ -19,7 +19,7 @@ from fencepost.operations import accounts, bulk
 from fencepost.operations.accounts import Shown
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration import subscriptions, tenants
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 
 DISCARD_TIMEOUT_SECONDS: Final = 10.0
 """How long resuming waits for the backlog to be discarded.

@@ -18,11 +18,11 @@ from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
-from fencepost.store.lists import read_database_time
 from fencepost.store.relay import readers, refusals, sources
 from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.relay.visits import visit_sources
+from fencepost.store.rows import read_database_time
 from fencepost.text import escape_to_one_line
 
 _COUNT_TIMEOUT_SECONDS: Final = 3.0

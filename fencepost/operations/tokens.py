@@ -14,7 +14,7 @@ from fencepost.models import ApiToken
 from fencepost.operations.context import OperationContext
 from fencepost.store.access import identities
 from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 
 MAX_TOKENS_PER_TENANT: Final = 20
 

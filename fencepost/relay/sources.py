@@ -10,9 +10,9 @@ from enum import StrEnum
 from typing import Final, Literal
 from uuid import UUID
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import InvalidInputError
 from fencepost.relay.readers import SHARED_TABLE_PROBLEM
+from fencepost.text import format_duration
 
 MAX_ROW_RETENTION_SECONDS: Final = 86_400
 """The longest that a source may keep relayed rows, which equals the shortest event retention.

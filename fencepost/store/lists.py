@@ -1,15 +1,14 @@
-"""Building blocks for reads: fetching rows, delivery filters as SQL, and keyset pagination."""
+"""Building blocks for lists: delivery filters as SQL, and keyset pagination."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from datetime import datetime
-from typing import Any, LiteralString, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Protocol, TypeAlias, TypeVar
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import RowFactory, class_row, scalar_row
+from psycopg.rows import RowFactory
 
 from fencepost.deliveries.filters import (
     COUNT_STATISTIC_NAMES,
@@ -24,6 +23,7 @@ from fencepost.deliveries.timeline import KEPT_BACK_REASONS, SEGMENT_KIND_RULES,
 from fencepost.events import glob_to_sql_like
 from fencepost.store.health import account_conditions
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import read_database_time
 from fencepost.subscriptions.conventions import (
     FENCEPOST_EVENT_PREFIX_PATTERN,
     WHITE_LABEL_EVENT_PREFIX,
@@ -31,8 +31,6 @@ from fencepost.subscriptions.conventions import (
 
 _SQL = load_named_statements("lists.sql")
 RowT = TypeVar("RowT")
-_SqlQuery: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
-_SqlParams: TypeAlias = Mapping[str, Any] | None
 _ConditionWithParams: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
 _RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.raw_or_renamed_type_condition).format(
@@ -59,51 +57,9 @@ _DELIVERY_PHASE_PREDICATES = {
 }
 
 
-def fetch_one(
-    conn: Connection[Any], cls: type[RowT], query: _SqlQuery, params: _SqlParams = None
-) -> RowT | None:
-    """Return the first row as an instance of ``cls``, or None."""
-    with conn.cursor(row_factory=class_row(cls)) as cur:
-        return cur.execute(query, params).fetchone()
-
-
-def fetch_all(
-    conn: Connection[Any], cls: type[RowT], query: _SqlQuery, params: _SqlParams = None
-) -> list[RowT]:
-    """Return all rows as instances of ``cls``."""
-    with conn.cursor(row_factory=class_row(cls)) as cur:
-        return cur.execute(query, params).fetchall()
-
-
-def fetch_column(conn: Connection[Any], query: _SqlQuery, params: _SqlParams = None) -> list[Any]:
-    """Return the first column of all rows."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cur.execute(query, params).fetchall()
-
-
-def fetch_value(conn: Connection[Any], query: _SqlQuery, params: _SqlParams = None) -> Any | None:  # noqa: ANN401
-    """Return the first column of the first row, or None."""
-    return next(iter(fetch_column(conn, query, params)), None)
-
-
 def resolve_relative_times(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
     """Resolve a filter's relative time bounds against the database's clock."""
     return scope.with_absolute_times(read_database_time(conn)) if scope.has_relative_time else scope
-
-
-def read_database_time(conn: Connection[Any]) -> datetime:
-    """Return the database's current time."""
-    return cast("datetime", fetch_value(conn, _SQL.read_database_time))
-
-
-def is_bound_to_tenant(conn: Connection[Any]) -> bool:
-    """Return whether this transaction sees only one tenant's views."""
-    return bool(fetch_value(conn, _SQL.is_bound_to_tenant))
-
-
-def force_index_order(conn: Connection[Any]) -> None:
-    """Have this transaction read indexes in order, for queues that outgrow their statistics."""
-    conn.execute(_SQL.force_index_order)
 
 
 def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:

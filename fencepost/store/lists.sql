@@ -1,16 +1,6 @@
 -- SQL fragments for delivery lists: one per DeliveryFilter field, joined with AND, then those for keyset pagination.
 -- No index includes the state, so a list filter on states also tests the indexed columns that those states imply.
 
--- name: read_database_time
-SELECT fencepost_now();
-
--- name: is_bound_to_tenant
-SELECT current_user = 'fencepost_tenant'
-
--- name: force_index_order
-SELECT set_config(name, 'off', true)
-  FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
-
 -- name: ids_condition
 d.id = ANY (%(f_id)s)
 

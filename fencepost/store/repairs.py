@@ -10,8 +10,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.store.installation import ddl
-from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value
 
 _SQL: Final = load_named_statements("repairs.sql")
 

@@ -35,10 +35,10 @@ from fencepost.store.connections import (
     translate_database_errors,
 )
 from fencepost.store.installation import ddl, grants, objects, rights
-from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import compression
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value
 
 MISSING_GRANTS_MESSAGE = (
     "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."

@@ -4,7 +4,7 @@ Locks: SHARE UPDATE EXCLUSIVE on events, which blocks neither reads nor writes; 
 none. The build waits up to 30 seconds for each older transaction.
 """
 
-from fencepost.store.lists import fetch_value
+from fencepost.store.rows import fetch_value
 from fencepost.store.schema import execute_sql
 
 revision = "0051"

@@ -9,14 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.explanation import (
-    describe_trail_row,
-    format_duration,
-    format_time_offset,
-    format_trail,
-)
+from fencepost.deliveries.explanation import describe_trail_row, format_time_offset, format_trail
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import FencedWrite, TrailRow
+from fencepost.text import format_duration
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 

@@ -23,7 +23,7 @@ from fencepost.store.history.deliveries import (
     get_delivery,
     list_deliveries,
 )
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from support.factories import make_deliveries, make_subscription, pass_time, stop_time
 from support.transitions import attempt, dead_letter, deliver, fail, lease
 

@@ -26,7 +26,7 @@ from fencepost.models import Discard
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.timelines import read_timelines
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.statistics import backlog, dead_groups, endpoints
 from support.factories import make_subscription, stop_time

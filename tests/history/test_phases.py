@@ -14,7 +14,7 @@ from fencepost.store.history.deliveries import (
     list_deliveries,
     reload_and_match_deliveries,
 )
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from support.records import Records
 
 

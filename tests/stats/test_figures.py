@@ -40,7 +40,7 @@ from fencepost.stats.histograms import (
     bucket_of_duration,
     representative_ms_of_bucket,
 )
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,

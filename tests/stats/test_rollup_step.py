@@ -15,7 +15,7 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.stats.figures import TimeWindow, round_down_to_period
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,

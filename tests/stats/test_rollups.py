@@ -20,7 +20,7 @@ from fencepost.stats.figures import (
     TimeWindow,
 )
 from fencepost.stats.histograms import FIRST_BUCKET_MAX_MS, MAX_RELATIVE_ERROR, Histogram
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,

@@ -22,7 +22,7 @@ from fencepost.stats.figures import DeliveryMetrics
 from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import list_deliveries, read_trail
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.postgres import rows_read

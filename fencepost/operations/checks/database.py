@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
 from fencepost.operations.checks.findings import MEGABYTE, DoctorFinding, ok, problem, warning
 from fencepost.operations.checks.settings import is_loopback_host
@@ -16,6 +15,7 @@ from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.installation import checks
 from fencepost.store.pooling import is_transaction_pooled
+from fencepost.text import format_duration
 
 # These two warn well before the alerts clock.wrong and transaction.old open.
 MAX_HOST_DB_SKEW_SECONDS: Final = 5.0

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 from fencepost.operations.checks.findings import (
     DoctorFinding,
@@ -34,6 +33,7 @@ from fencepost.store.installation import checks
 from fencepost.store.publishing import compression, publish
 from fencepost.store.schema import current_revision, head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
+from fencepost.text import format_duration
 
 _MAX_NODE_CLOCK_SKEW_SECONDS: Final = 1.0
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
@@ -24,7 +23,7 @@ from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.subscriptions.urls import check_url
-from fencepost.text import format_timestamp
+from fencepost.text import format_duration, format_timestamp
 
 
 def check_holds(status: DatabaseStatus) -> Iterator[DoctorFinding]:

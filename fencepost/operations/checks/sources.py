@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.operations.sources import Inspection, inspect_sources
@@ -17,6 +16,7 @@ from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.relay.sources import read_source_settings
+from fencepost.text import format_duration
 
 _MAX_SOURCE_CLOCK_SKEW_SECONDS: Final = 60.0
 

@@ -9,7 +9,6 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost import __version__
-from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.health.diagnosis import is_wait_too_long
 from fencepost.operations.checks.database import MAX_HOST_DB_SKEW_SECONDS
@@ -19,6 +18,7 @@ from fencepost.store.health import diagnoses
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history import retention
 from fencepost.store.sending.workers import find_settings_mismatches
+from fencepost.text import format_duration
 
 
 def check_workers_and_queue(status: DatabaseStatus) -> Iterator[DoctorFinding]:

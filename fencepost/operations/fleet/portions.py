@@ -27,7 +27,7 @@ from fencepost.ids import uuid7
 from fencepost.models import BulkAction, Replay
 from fencepost.operations.context import OperationContext
 from fencepost.store.fleet import Node
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import backfills, bulk, bulk_portions, replays
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)

@@ -50,8 +50,8 @@ from fencepost.store.history.audit import (
     require_transaction,
     write_audit_entry,
 )
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_database_time
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, read_database_time
 from fencepost.text import check_single_line_text
 
 _SQL = load_named_statements("access/identities.sql")

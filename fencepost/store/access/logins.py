@@ -27,8 +27,8 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NotFoundError
 from fencepost.models import Session, User
 from fencepost.store.history.audit import require_transaction, write_audit_entry
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 
 _SQL = load_named_statements(
     "access/logins.sql", user_columns=load_named_statements("access/identities.sql").user_columns

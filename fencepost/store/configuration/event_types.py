@@ -33,8 +33,8 @@ from fencepost.store.each_node import (
 )
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.events import list_payload_check_failures
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import encode_text_array, load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL = load_named_statements("configuration/event_types.sql")
 _MAX_SCHEMA_MISMATCHES_LISTED: Final = 10

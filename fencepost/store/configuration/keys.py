@@ -16,8 +16,8 @@ from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError
 from fencepost.settings import Settings
 from fencepost.store.connections import DatabaseRole, connect, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet, wait_for_replication, write_replication_mark
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value
 
 _SQL = load_named_statements("configuration/keys.sql")
 

@@ -20,8 +20,8 @@ from psycopg.types.json import Jsonb
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Subscription
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_custom_headers

@@ -37,8 +37,9 @@ from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
 )
-from fencepost.store.lists import fetch_column, fetch_page, fetch_value
+from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates

@@ -32,9 +32,10 @@ from fencepost.store.history.audit import (
     validate_action_reason,
     write_audit_entry,
 )
-from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
+from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import refusals
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.subscriptions.spec import parse_tenant_limits

@@ -10,8 +10,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.store.configuration.event_types import list_catalogue_entries
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL: Final = load_named_statements("configuration/typos.sql")
 

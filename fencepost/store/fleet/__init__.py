@@ -18,8 +18,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import dict_row
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
-from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value
 
 _SQL: Final = load_named_statements("fleet/fleet.sql")
 _ADDRESS_CONNINFO_KEYS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")

@@ -29,8 +29,8 @@ from fencepost.store.fleet import (
     write_replication_mark,
 )
 from fencepost.store.fleet.asking import ask_each_node, node_deadline
-from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value
 
 log = logging.getLogger(__name__)
 

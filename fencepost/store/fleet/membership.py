@@ -36,10 +36,10 @@ from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl
 from fencepost.store.installation.checks import has_no_wal_retention_limit
-from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import compression
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value
 from fencepost.store.sending import holds, unsent
 from fencepost.text import quote_name
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value
 
 log = logging.getLogger(__name__)
 

@@ -41,8 +41,8 @@ from fencepost.store.fleet import missed, read_fleet, wait_for_replication, writ
 from fencepost.store.health.tracking import review_incidents_after_move
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.verify import CONFIG_EDIT_GRACE_PERIOD
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.sending import bulk, holds, leases, unsent
 from fencepost.store.statistics import rollups
 from fencepost.text import quote_for_shell

@@ -13,7 +13,6 @@ from typing import Any, Final, Literal, cast
 import psycopg
 from psycopg import Connection
 
-from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.fleet import Fleet, Node, wait_for_replication
 from fencepost.store.fleet.asking import connect_to_nodes, node_deadline
@@ -24,8 +23,9 @@ from fencepost.store.fleet.membership import (
 )
 from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.installation.checks import MAX_RETAINED_WAL_BYTES, list_fleet_triggers
-from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one
+from fencepost.text import format_duration
 
 _SQL: Final = load_named_statements("fleet/nodes.sql")
 _TRIGGER_DDL_PATTERN: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")

@@ -12,8 +12,8 @@ from fencepost.store.fleet import write_replication_mark
 from fencepost.store.fleet.membership import REPLICATED_TABLES, list_column_names
 from fencepost.store.fleet.nodes import NodeConnections, TenantResidency, read_resident_tenants
 from fencepost.store.history.verify import RuleViolation
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL: Final = load_named_statements("fleet/verify.sql")
 

@@ -14,8 +14,8 @@ from fencepost.health.account_summaries import Lack, Tally
 from fencepost.health.incidents import Incident
 from fencepost.store.health import account_conditions as conditions
 from fencepost.store.health import accounts
-from fencepost.store.lists import fetch_all
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all
 
 _SQL = load_named_statements("health/account_summaries.sql")
 _ALL_DELIVERIES: Final = {"until": None, "for_customer": False}

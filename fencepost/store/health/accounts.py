@@ -18,8 +18,8 @@ from fencepost.health.incidents import Incident, IncidentEnd
 from fencepost.store.each_node import earliest_time
 from fencepost.store.health import account_conditions as conditions
 from fencepost.store.history.audit import log_single_object_action
-from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value, read_database_time
 
 _SQL = load_named_statements("health/accounts.sql")
 _READ_DISCARDS: Final = conditions.fragment("read_discards", "%(sub)s", has_span=True)

@@ -30,9 +30,9 @@ from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblem
 from fencepost.store.health.diagnoses import survey_blocked
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
-from fencepost.store.lists import fetch_value, is_bound_to_tenant
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value, is_bound_to_tenant
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 

@@ -28,15 +28,15 @@ from fencepost.health.diagnosis import (
 )
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, HealthStatus
 from fencepost.store.each_node import merge_node_mappings
-from fencepost.store.lists import (
+from fencepost.store.pruning import delete_batch
+from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
+from fencepost.store.rows import (
     fetch_column,
     fetch_one,
     fetch_value,
     is_bound_to_tenant,
     read_database_time,
 )
-from fencepost.store.pruning import delete_batch
-from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
 _SQL = load_named_statements("health/diagnoses.sql")

@@ -16,8 +16,9 @@ from fencepost.errors import NotFoundError
 from fencepost.health.incidents import Incident, IncidentHistoryStep, MinuteOutcomeCounts
 from fencepost.health.story import TrailFailure
 from fencepost.models import MAX_ROWS_COUNTED
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, fetch_value
+from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 
 INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
 _SQL = load_named_statements(

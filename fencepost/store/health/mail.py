@@ -15,9 +15,9 @@ from psycopg import Connection
 from fencepost.errors import NotFoundError
 from fencepost.health import messages
 from fencepost.health.messages import MailItem, MailSendingStatus
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value, force_index_order
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value, force_index_order
 
 _SQL = load_named_statements("health/mail.sql")
 

@@ -35,11 +35,8 @@ from fencepost.store.health import accounts, mail
 from fencepost.store.health.incidents import get_incident
 from fencepost.store.health.tracking import append_incident_history
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
-from fencepost.store.lists import (
-    fetch_all,
-    read_database_time,
-)
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, read_database_time
 from fencepost.subscriptions.conventions import InstallationConventions
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 

@@ -13,8 +13,8 @@ from psycopg import Connection
 from fencepost.health import routes
 from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName, TriedEndpoint
 from fencepost.models import ErrorClass
-from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value
 
 _SQL = load_named_statements("health/routes.sql")
 

@@ -16,9 +16,9 @@ from fencepost.health.status import WaitingEvent
 from fencepost.models import Worker
 from fencepost.relay.sources import Source
 from fencepost.store.health.routes import list_routes
-from fencepost.store.lists import fetch_one, fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
+from fencepost.store.rows import fetch_one, fetch_value, read_database_time
 from fencepost.store.sending.holds import list_holds
 from fencepost.store.sending.workers import RunningWorker, list_running_workers, list_workers
 

@@ -40,7 +40,6 @@ from fencepost.store.health.incidents import (
     fetch_incidents_by_query,
     incident_from_row,
 )
-from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import (
     encode_text_array,
@@ -48,6 +47,7 @@ from fencepost.store.queries import (
     encode_uuid_array,
     load_named_statements,
 )
+from fencepost.store.rows import fetch_column, fetch_value, read_database_time
 from fencepost.store.sending import deferrals
 from fencepost.subscriptions.states import ChangeCause
 

@@ -18,8 +18,9 @@ from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import NotInTransactionError
 from fencepost.models import AuditEntry
-from fencepost.store.lists import fetch_page, fetch_value
+from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value
 from fencepost.text import MAX_AUDIT_REASON_LENGTH, check_single_line_text
 
 _SQL = load_named_statements("history/audit.sql")

@@ -16,8 +16,8 @@ from typing import Any, Final, cast
 
 from psycopg import Connection
 
-from fencepost.store.lists import fetch_one
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_one
 
 _SQL = load_named_statements("history/changes.sql")
 

@@ -40,15 +40,9 @@ from fencepost.store.history.audit import (
     validate_action_reason,
 )
 from fencepost.store.history.events import find_in_outbox_by_ref, hash_ref
-from fencepost.store.lists import (
-    fetch_all,
-    fetch_one,
-    fetch_page,
-    fetch_value,
-    filter_to_sql,
-    resolve_relative_times,
-)
+from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")

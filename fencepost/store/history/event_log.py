@@ -18,8 +18,9 @@ from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.health.account_conditions import HAS_PASSED_BY
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import list_deliveries_of_events
-from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix, query_by_key_or_ref
+from fencepost.store.lists import fetch_page, id_range_of_prefix, query_by_key_or_ref
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_one
 from fencepost.store.sending.bodies import FilterRejection
 
 _SQL = load_named_statements("history/event_log.sql")

@@ -23,13 +23,13 @@ from fencepost.store.history.audit import (
     validate_action_reason,
     write_audit_entry,
 )
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import (
     encode_bytea_array,
     encode_uuid_array,
     load_named_statements,
     uuid_array_from_bytes,
 )
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 
 _SQL = load_named_statements("history/events.sql")
 EVENT_COLUMNS_SQL: Final = sql.SQL(_SQL.event_columns)

@@ -21,8 +21,8 @@ from psycopg import Connection
 from fencepost.errors import InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE_PREFIX, glob_to_sql_like
 from fencepost.models import Subscription
-from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value
 
 _SQL = load_named_statements("history/listen.sql")
 

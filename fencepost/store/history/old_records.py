@@ -9,8 +9,8 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.store.connections import set_short_lock_timeout
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value
 
 _SQL = load_named_statements("history/old_records.sql")
 

@@ -10,8 +10,8 @@ from psycopg import Connection
 
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.store.each_node import EachNodeReader, latest_time, sequential_node_reader
-from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_value
 
 _SQL = load_named_statements("history/outages.sql")
 FAILED_DELIVERY_SAMPLE_SIZE: Final = 200

@@ -10,8 +10,8 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.store.connections import set_short_lock_timeout
-from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
     record_database_refusals,

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value
 
 _SQL = load_named_statements("history/row_timelines.sql")
 

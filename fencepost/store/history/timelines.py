@@ -34,8 +34,8 @@ from fencepost.store.history.deliveries import (
     read_trail,
 )
 from fencepost.store.history.events import get_event, read_decrypted_payload
-from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics.trends import read_backlog_trend
 

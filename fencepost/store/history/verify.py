@@ -20,8 +20,8 @@ from psycopg.rows import class_row, scalar_row
 
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, UNDER_LEASE, Fact
 from fencepost.ids import uuid7
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL: Final = load_named_statements("history/verify.sql")
 

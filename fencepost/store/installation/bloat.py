@@ -14,8 +14,8 @@ from psycopg import Connection
 from psycopg.pq import ExecStatus
 
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.schema import MIGRATION_LOCK_KEY
 
 _SQL = load_named_statements("installation/bloat.sql")

@@ -14,8 +14,8 @@ from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
 )
 from fencepost.store.installation import bloat
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.text import escape_to_one_line
 
 _SQL = load_named_statements("installation/checks.sql")

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from psycopg import Connection, errors
 
 from fencepost.errors import ConflictError
-from fencepost.store.lists import fetch_column
+from fencepost.store.rows import fetch_column
 
 ResultT = TypeVar("ResultT")
 

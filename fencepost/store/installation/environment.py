@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 from psycopg import Connection
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 
 _SQL: Final = load_named_statements("installation/environment.sql")
 

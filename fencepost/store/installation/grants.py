@@ -20,8 +20,8 @@ from fencepost.resources import resource_path
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import ALEMBIC_VERSION_TABLE, SchemaObject
 from fencepost.store.installation.rights import OWNER_ROLE, TENANT_ROLE
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 
 _SQL: Final = load_named_statements("installation/grants.sql")
 

@@ -16,8 +16,8 @@ from psycopg import Connection
 
 from fencepost.resources import resource_path
 from fencepost.store.connections import views_of
-from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("installation/objects.sql")
 

@@ -12,8 +12,8 @@ from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import SchemaObject
 from fencepost.store.installation.rights import NON_TENANT_ROLES, TENANT_ROLE
-from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("installation/uninstall.sql")
 

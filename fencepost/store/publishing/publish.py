@@ -19,7 +19,6 @@ from fencepost.publish import publish_test_to_subscription as publish_to_one
 from fencepost.store.configuration.event_types import get_event_types_by_name
 from fencepost.store.configuration.subscriptions import lock_subscription
 from fencepost.store.history.audit import log_single_object_action
-from fencepost.store.lists import fetch_all
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bytea_array,
@@ -28,6 +27,7 @@ from fencepost.store.queries import (
     load_named_statements,
     to_raw_cursor_args,
 )
+from fencepost.store.rows import fetch_all
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.traces import Trace
 

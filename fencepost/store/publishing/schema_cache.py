@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from fencepost import connections
 from fencepost.catalogue import json_schemas
 from fencepost.catalogue.json_schemas import CheckerUnavailableError, PayloadSchema
 from fencepost.connections import StatementGenerator
 from fencepost.errors import InvalidInputError, PayloadMismatchError
+from fencepost.new_event import NewEvent
 from fencepost.store.queries import load_named_statements
-
-if TYPE_CHECKING:
-    from fencepost.producer import NewEvent
 
 log = logging.getLogger("fencepost.publish")  # applications configure one logger for publishing
 

@@ -10,9 +10,9 @@ from psycopg import sql
 
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.connections import connect, connect_without_role
-from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.store.rows import fetch_value
 from fencepost.store.schema import migrate
 
 _SQL: Final = load_named_statements("publishing/testing.sql")

@@ -11,7 +11,6 @@ from uuid import UUID
 from psycopg import Connection, errors
 
 from fencepost.store.encodings import python_codec_for
-from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.finished import find_scan_end
@@ -21,6 +20,7 @@ from fencepost.store.relay.outbox import (
     array_literal,
 )
 from fencepost.store.relay.sources import SourceLease
+from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("relay/erasures.sql")
 _ERASURES_PER_SCAN: Final = 1000

@@ -23,7 +23,6 @@ from fencepost.relay.rows import (
     tenant_if_valid,
 )
 from fencepost.store.encodings import python_codec_for
-from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bytea_array,
@@ -34,6 +33,7 @@ from fencepost.store.queries import (
     load_named_statements,
 )
 from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
+from fencepost.store.rows import fetch_one, fetch_value
 from fencepost.traces import Trace
 
 _SQL: Final = load_named_statements("relay/intake.sql")

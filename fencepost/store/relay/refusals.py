@@ -19,7 +19,7 @@ from fencepost.relay import identity, rows
 from fencepost.relay.rows import RefusalCode, RefusedRowSummary, Row, RowRefusedError
 from fencepost.relay.sources import Source
 from fencepost.store.history.audit import require_transaction
-from fencepost.store.lists import fetch_page, fetch_value
+from fencepost.store.lists import fetch_page
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import (
     encode_bigint_array,
@@ -31,6 +31,7 @@ from fencepost.store.queries import (
 )
 from fencepost.store.relay.outbox import MAX_BATCH_ROWS, MAX_RELAY_BATCH_BYTES
 from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError, audit_source_action
+from fencepost.store.rows import fetch_value
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_named_statements("relay/refusals.sql")

@@ -17,8 +17,8 @@ from fencepost.errors import ConflictError, NotFoundError
 from fencepost.relay.cursor import Checkpoint
 from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.history.audit import require_transaction, write_audit_entry
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import encode_text_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_named_statements("relay/sources.sql")

@@ -18,8 +18,8 @@ from fencepost.events import glob_to_sql_like
 from fencepost.models import Replay, Subscription
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.history.audit import require_transaction, validate_action_reason
-from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
 from fencepost.store.sending.bulk_batches import ReplayPartCursor

@@ -27,7 +27,6 @@ from fencepost.expressions.sandbox import (
     TransformedBody,
 )
 from fencepost.store.history.events import read_stored_refs
-from fencepost.store.lists import fetch_all
 from fencepost.store.publishing import compression
 from fencepost.store.queries import (
     encode_bigint_array,
@@ -37,6 +36,7 @@ from fencepost.store.queries import (
     fetch_all_with_raw_cursor,
     load_named_statements,
 )
+from fencepost.store.rows import fetch_all
 from fencepost.store.sending.leases import ClaimedDelivery
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.subscriptions import chat

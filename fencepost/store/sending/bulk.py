@@ -34,14 +34,9 @@ from fencepost.store.history.audit import (
     write_audit_entry,
 )
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
-from fencepost.store.lists import (
-    fetch_page,
-    fetch_value,
-    filter_to_sql,
-    read_database_time,
-    resolve_relative_times,
-)
+from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value, read_database_time
 
 _SQL = load_named_statements("sending/bulk.sql")
 

@@ -10,8 +10,8 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from fencepost.models import BulkAction, Replay
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import (
     DRAFT_LIFETIME,

@@ -12,7 +12,6 @@ from psycopg import Connection
 
 from fencepost.deliveries.probes import PROBE_INTERVAL, ProbeGroup, add_next_probe
 from fencepost.deliveries.retry import MAX_RETRY_AFTER
-from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import (
     encode_bool_array,
     encode_float_array,
@@ -20,6 +19,7 @@ from fencepost.store.queries import (
     encode_uuid_array,
     load_named_statements,
 )
+from fencepost.store.rows import fetch_column, fetch_value
 from fencepost.store.sending.refused_rows import record_database_refusals, write_batch_bisecting
 
 _SQL = load_named_statements("sending/deferrals.sql")

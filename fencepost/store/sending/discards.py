@@ -14,8 +14,9 @@ from fencepost.deliveries.unsent import UnsentScope, is_of_unsent
 from fencepost.models import Discard
 from fencepost.store.history.audit import require_transaction, validate_action_reason
 from fencepost.store.history.deliveries import discard_sql_params
-from fencepost.store.lists import fetch_value, filter_to_sql, force_index_order
+from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value, force_index_order
 from fencepost.store.sending import bulk, unsent
 from fencepost.store.sending.bulk_batches import (
     run_batch_skipping_refused,

@@ -13,8 +13,8 @@ from psycopg.errors import LockNotAvailable
 from fencepost.deliveries.holds import EVERYTHING, MAX_STANDING, Hold, OnHoldCount
 from fencepost.errors import ConflictError
 from fencepost.store.history.audit import log_single_object_action
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value, read_database_time
 from fencepost.store.sending import deferrals
 
 _SQL: Final = load_named_statements("sending/holds.sql")

@@ -16,8 +16,9 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value, filter_to_sql
+from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.store.sending import bulk
 from fencepost.store.sending.backfills import redraft_backfill, run_backfill_batch
 from fencepost.store.sending.bulk import (

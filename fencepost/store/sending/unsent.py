@@ -9,8 +9,8 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries.unsent import OutsideCount, UnsentCounts, UnsentScope, is_of_unsent
 from fencepost.models import BulkAction
-from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one
 
 _SQL: Final = load_named_statements("sending/unsent.sql")
 _MAX_ROWS_READ: Final = 50_000

@@ -18,9 +18,9 @@ from fencepost.models import (
     FencedWrite,
     Worker,
 )
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.schema import head_revision
 from fencepost.subscriptions.conventions import InstallationConventions
 

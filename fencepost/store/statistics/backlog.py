@@ -23,8 +23,8 @@ from fencepost.store.each_node import (
     merge_node_mappings,
     sum_capped_counts,
 )
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value, read_database_time
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,

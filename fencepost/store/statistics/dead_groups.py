@@ -17,8 +17,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.store import lists
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap, filter_within_scan_limit
-from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_value, read_database_time
 from fencepost.store.statistics.figures import read_rollup_ids_for_scope
 
 _SQL = load_named_statements("statistics/dead_groups.sql")

@@ -14,6 +14,7 @@ from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store import lists
 from fencepost.store.history.deliveries import filter_within_scan_limit
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all
 
 _SQL = load_named_statements("statistics/dead_types.sql")
 
@@ -23,7 +24,7 @@ def count_by_type(conn: Connection[Any], scope: DeliveryFilter) -> DeadTypes:
     scope = replace(lists.resolve_relative_times(conn, scope), state=(State.DLQ,), discarded=False)
     conditions, params, newest = filter_within_scan_limit(conn, scope)
     query = sql.SQL(_SQL.count_by_type).format(conditions=conditions)
-    rows = lists.fetch_all(conn, DeadType, query, params | {"newest": MAX_ROWS_COUNTED})
+    rows = fetch_all(conn, DeadType, query, params | {"newest": MAX_ROWS_COUNTED})
     if sum(row.count for row in rows) == MAX_ROWS_COUNTED:
         newest = MAX_ROWS_COUNTED
     return DeadTypes(rows, newest)

@@ -20,8 +20,8 @@ from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
 from fencepost.store.each_node import earliest_time, latest_time
 from fencepost.store.health.routes import list_routes
-from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value, is_bound_to_tenant
 from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
 
 _SQL = load_named_statements("statistics/endpoints.sql")
@@ -204,7 +204,7 @@ def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, s
 
 def count_down_endpoints(conn: Connection[Any]) -> int:
     """Count the endpoints that are down."""
-    return cast("int", lists.fetch_value(conn, _SQL.count_down_endpoints))
+    return cast("int", fetch_value(conn, _SQL.count_down_endpoints))
 
 
 def read_ranked_failure_causes(
@@ -248,6 +248,6 @@ def read_ranked_failure_causes(
         not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
-    routes = [] if lists.is_bound_to_tenant(conn) else list_routes(conn)
+    routes = [] if is_bound_to_tenant(conn) else list_routes(conn)
     causes = causes_from_tallies(dead.tallies, retrying, origins, removed, routes)
     return MostWidespreadCauses(causes[:MAX_DLQ_GROUPS], is_exact)

@@ -37,14 +37,9 @@ from fencepost.stats.figures import (
     TimeWindow,
 )
 from fencepost.store.each_node import EachNodeReader
-from fencepost.store.lists import (
-    fetch_all,
-    fetch_one,
-    fetch_value,
-    filter_to_sql,
-    read_database_time,
-)
+from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value, read_database_time
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID, MINUTE_ROLLUP_RETENTION
 
 _SQL = load_named_statements("statistics/figures.sql")

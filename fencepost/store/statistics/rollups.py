@@ -48,8 +48,8 @@ from fencepost.stats.histograms import (
     LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
 )
-from fencepost.store.lists import fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column, fetch_one, fetch_value
 
 _SQL = load_named_statements("statistics/rollups.sql")
 

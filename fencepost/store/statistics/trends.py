@@ -13,13 +13,9 @@ from psycopg import Connection, sql
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.stats.figures import MINUTE, DurationKind, TimeWindow, round_down_to_period
 from fencepost.stats.trends import MAX_BACKLOG_COUNTED, TREND_WINDOW, BacklogTrend
-from fencepost.store.lists import (
-    fetch_all,
-    fetch_value,
-    filter_to_sql,
-    read_database_time,
-)
+from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all, fetch_value, read_database_time
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
     read_rolled_up_until,

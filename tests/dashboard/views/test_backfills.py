@@ -12,7 +12,7 @@ from fencepost.models import Replay
 from fencepost.store.configuration import tenants
 from fencepost.store.history import deliveries, events, retention
 from fencepost.store.history.verify import verify_database
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import backfills, bulk, replays
 from support import factories, transitions
 from support.commands import Commands

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.deliveries.states import State
 from fencepost.models import Replay
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, replays
 from support import factories, transitions
 from support.dashboard import portal_client

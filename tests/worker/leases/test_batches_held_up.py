@@ -11,7 +11,7 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.store.history import deliveries
-from fencepost.store.lists import read_database_time
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, bulk_batches, discards, replays
 from fencepost.store.sending.refused_rows import delete_stale_refusals, read_refused_row_groups
 from fencepost.store.sending.settlements import (
