@@ -46,7 +46,7 @@ from fencepost.operations.first_access import (
 from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.settings import Settings
 from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
-from fencepost.store.installation.checks import read_worker_heartbeats
+from fencepost.store.sending.workers import list_running_workers
 from fencepost.text import format_duration
 
 _SERVICE_START_TIMEOUT_SECONDS: Final = 60.0
@@ -164,7 +164,7 @@ def _start_services(services: RunningServices, seed_database: Callable[[Settings
     """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
     with open_cli_connection(services.settings, "dashboard") as conn:
-        old_worker_ids = {worker.worker_id for worker in read_worker_heartbeats(conn)}
+        old_worker_ids = {worker.worker_id for worker in list_running_workers(conn)}
         services.supervisor.start_programs()
         seed_database(services.settings)
         while not (
@@ -194,7 +194,7 @@ def _read_log_tail(log: Path) -> str:
 
 
 def _has_new_worker_started(conn: Connection[Any], old_worker_ids: set[str]) -> bool:
-    return any(worker.worker_id not in old_worker_ids for worker in read_worker_heartbeats(conn))
+    return any(worker.worker_id not in old_worker_ids for worker in list_running_workers(conn))
 
 
 def _stop_services_gracefully(

@@ -34,8 +34,8 @@ from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.connections import DatabaseRole, translate_database_errors
 from fencepost.store.history.deliveries import count_deliveries_by_state, list_deliveries
-from fencepost.store.installation.checks import read_worker_heartbeats
 from fencepost.store.rows import read_database_time
+from fencepost.store.sending.workers import list_running_workers
 
 _SECOND_WORKER_NAME: Final = "second"
 
@@ -177,9 +177,7 @@ class LiveDemo:
         self._services.supervisor.add_program(ProcessSpec(_SECOND_WORKER_NAME, argv, environ, log))
 
     def _read_worker_ids(self) -> set[str]:
-        return {
-            worker.worker_id for worker in read_worker_heartbeats(self._connection_for_db_role())
-        }
+        return {worker.worker_id for worker in list_running_workers(self._connection_for_db_role())}
 
     def _publish_event(self, tenant: str) -> UUID:
         event = SampleShopEvent.make_random(datetime.now(UTC), tenant, self._random)

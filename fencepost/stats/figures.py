@@ -37,7 +37,7 @@ class DurationKind(IntEnum):
     WAITING_SLOT = 4
     WAITING_RATE = 5
     WAITING_ORDER = 6
-    PAUSED = 7
+    KEPT_BACK = 7
     SLEEPING = 8
     PREPARING = 9
     IN_FLIGHT = 10
@@ -58,7 +58,7 @@ DURATION_KIND_BY_WAIT_REASON: Final = MappingProxyType(
         WaitReason.SLOT: DurationKind.WAITING_SLOT,
         WaitReason.RATE: DurationKind.WAITING_RATE,
         WaitReason.ORDER: DurationKind.WAITING_ORDER,
-        WaitReason.PAUSED: DurationKind.PAUSED,
+        WaitReason.PAUSED: DurationKind.KEPT_BACK,
         WaitReason.ENDPOINT: DurationKind.WAITING_ENDPOINT,
         WaitReason.HOLD: DurationKind.WAITING_HOLD,
     }

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, LiteralString, NamedTuple, TypeVar, cast
+from typing import Any, Final, LiteralString, NamedTuple, TypeVar
 from uuid import UUID
 
 import psycopg
@@ -50,7 +50,7 @@ class NamedStatements:
         if name not in self._fragments:
             raise AttributeError(name)
         text = vars(self)[name] = _HOLE_PATTERN.sub(self._fill, self._fragments[name].text)
-        return cast("LiteralString", text)  # it comes from our own files, never from input
+        return text  # it comes from our own files, never from input
 
     def __iter__(self) -> Iterator[tuple[str, LiteralString]]:
         return ((name, getattr(self, name)) for name in self._own)

@@ -15,6 +15,7 @@ _SQL = load_named_statements("rows.sql")
 RowT = TypeVar("RowT")
 _SqlQuery: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
 _SqlParams: TypeAlias = Mapping[str, Any] | None
+as_dict: Callable[..., dict[str, Any]] = dict
 
 
 def fetch_one(
@@ -40,7 +41,7 @@ def fetch_all(
     binary: bool = False,
     prepare: bool | None = None,
 ) -> list[RowT]:
-    """Return all rows. ``make``, such as a class or ``dict``, gets each row's columns by name."""
+    """Return all rows. ``make``, a class or ``as_dict``, gets each row's columns by name."""
     with conn.cursor(row_factory=kwargs_row(make), binary=binary) as cur:
         return cur.execute(query, params, prepare=prepare).fetchall()
 

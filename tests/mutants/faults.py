@@ -643,8 +643,8 @@ FAULTS: Final = [
     Fault(
         "an incident offers events that were discarded unsent",
         "fencepost/store/health/accounts.sql",
-        "AND NOT e.is_discarded AND {matches_type_patterns}",
-        "AND {matches_type_patterns}",
+        "AND NOT e.is_discarded AND {matches_type_patterns(",
+        "AND {matches_type_patterns(",
         ("tests/worker/outages/test_after_a_bad_deploy.py",),
     ),
     Fault(

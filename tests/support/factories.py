@@ -13,7 +13,7 @@ from psycopg import Connection
 from fencepost.access import passwords
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import User
-from fencepost.store.access import accounts as people
+from fencepost.store.access import identities as people
 from fencepost.store.access import logins
 from fencepost.store.access.logins import HttpClientInfo
 from fencepost.store.sending import fanout

@@ -19,7 +19,6 @@ from typing import Any, Final, Literal, cast
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import dict_row
 
 from fencepost.access.identities import SESSION_LIFETIME_SECONDS, normalize_user_name
 from fencepost.access.passwords import password_matches
@@ -28,7 +27,7 @@ from fencepost.errors import NotFoundError
 from fencepost.models import Session, User
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
+from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
 
 _SQL = load_named_statements(
     "access/logins.sql", user_columns=load_named_statements("access/identities.sql").user_columns
@@ -364,10 +363,9 @@ def open_audited_session(
 def _find_user_and_password_hash(
     conn: Connection[Any], name: str
 ) -> tuple[User | None, str | None]:
-    with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(
-            _SQL.find_user_and_password_hash, {"name_key": normalize_user_name(name)}
-        ).fetchone()
+    row = fetch_one(
+        conn, as_dict, _SQL.find_user_and_password_hash, {"name_key": normalize_user_name(name)}
+    )
     if row is None:
         return None, None
     password_hash = row.pop("password_hash")

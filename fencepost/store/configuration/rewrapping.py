@@ -10,7 +10,6 @@ from typing import Any, Final, LiteralString
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import class_row
 
 from fencepost.encryption import sealing
 from fencepost.encryption.keyring import Keyring, key_id_of_mac
@@ -18,6 +17,7 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.relay.rows import refused_row_seal_context
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import url_encryption_context
+from fencepost.store.rows import fetch_all
 from fencepost.store.sending.refused_rows import first_line_of_error, write_batch_bisecting
 
 _SQL = load_named_statements("configuration/rewrapping.sql")
@@ -209,8 +209,13 @@ def count_newest_payloads_by_key(
     conn: Connection[Any], ring: Keyring, maximum: int
 ) -> Counter[str | None]:
     """Like ``count_rows_by_key``, for the newest payloads only."""
-    with conn.cursor(row_factory=class_row(SealedHeaderWithRowId), binary=True) as cur:
-        rows = cur.execute(_SQL.read_newest_payload_headers, {"maximum": maximum}).fetchall()
+    rows = fetch_all(
+        conn,
+        SealedHeaderWithRowId,
+        _SQL.read_newest_payload_headers,
+        {"maximum": maximum},
+        binary=True,
+    )
     return Counter(_key_id_of_row(REWRAPPABLE_DATA_KINDS[0], ring, row) for row in rows)
 
 
@@ -264,8 +269,9 @@ def _read_sealed_batches(
 ) -> Iterator[list[SealedHeaderWithRowId]]:
     after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
     while True:
-        with conn.cursor(row_factory=class_row(SealedHeaderWithRowId), binary=True) as cur:
-            rows = cur.execute(kind.read, {**after, "maximum": batch_size}).fetchall()
+        rows = fetch_all(
+            conn, SealedHeaderWithRowId, kind.read, {**after, "maximum": batch_size}, binary=True
+        )
         if not rows:
             return
         yield rows

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 from psycopg.errors import CheckViolation
-from psycopg.rows import dict_row, kwargs_row
+from psycopg.rows import kwargs_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import parse_uuid_or_none
@@ -39,7 +39,7 @@ from fencepost.store.history.audit import (
 )
 from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_column, fetch_value
+from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates
@@ -81,8 +81,7 @@ def add_subscription(
     """Add a subscription, which gets future events. Return it and its secret or public key."""
     require_transaction(conn)
     endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
-    with conn.cursor(row_factory=dict_row) as cur:
-        ids = cur.execute(_SQL.generate_ids).fetchone() or {}
+    ids = fetch_one(conn, as_dict, _SQL.generate_ids) or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
     params = {
@@ -201,13 +200,12 @@ def get_subscription_by_id_or_name(
         )
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
-    with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
-        params = {
-            "name": name,
-            "tenants": tenant_ids or None,
-            "maximum": _MAX_NAME_MATCHES_SHOWN + 1,
-        }
-        matches = cur.execute(_SQL.find_by_name, params).fetchall()
+    params = {
+        "name": name,
+        "tenants": tenant_ids or None,
+        "maximum": _MAX_NAME_MATCHES_SHOWN + 1,
+    }
+    matches = fetch_all(conn, _subscription_from_row, _SQL.find_by_name, params)
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
     # Prefer the operator's own subscriptions, so that a customer cannot make a name ambiguous.
@@ -461,13 +459,12 @@ def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a 
 def _fetch_subscription(
     conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> Subscription | None:
-    with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
-        try:
-            return cur.execute(query, params).fetchone()
-        except CheckViolation as error:
-            if error.diag.constraint_name in _CONSTRAINTS_RAISED_AS_CONFLICT:
-                raise ConflictError(error.diag.message_primary) from None
-            raise
+    try:
+        return fetch_one(conn, _subscription_from_row, query, params)
+    except CheckViolation as error:
+        if error.diag.constraint_name in _CONSTRAINTS_RAISED_AS_CONFLICT:
+            raise ConflictError(error.diag.message_primary) from None
+        raise
 
 
 def _require_subscription(

@@ -15,11 +15,10 @@ from uuid import UUID
 
 from psycopg import Connection
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.rows import dict_row
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_value
+from fencepost.store.rows import as_dict, fetch_all, fetch_value
 
 _SQL: Final = load_named_statements("fleet/fleet.sql")
 _ADDRESS_CONNINFO_KEYS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
@@ -155,10 +154,9 @@ def report_row_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -
     # can happen if the owner's address says localhost.
     if write_replication_mark(owner) is None:
         raise DatabaseUnavailableError("its address leads to another database")
-    with conn.cursor(row_factory=dict_row) as cur:
-        reports = cur.execute(
-            _SQL.list_reports_to_owner, {"maximum": MAX_ROW_CHANGES_PER_REPORT}
-        ).fetchall()
+    reports = fetch_all(
+        conn, as_dict, _SQL.list_reports_to_owner, {"maximum": MAX_ROW_CHANGES_PER_REPORT}
+    )
     for report in reports:
         owner.execute(_SQL.apply_report_on_owner, report)
         conn.execute(_SQL.delete_sent_report, report)

@@ -17,24 +17,24 @@ _SQL = load_named_statements("health/accounts.sql")
 
 HAS_PASSED_BY: Final = sql.SQL(_SQL.has_passed_by)
 """The condition that event ``e`` passed by the subscription in the parameter ``passed_by``."""
-LACKING: Final = ("is_queued", "is_leased", "is_dead_letter")
+LACKING: Final = (_SQL.is_queued, _SQL.is_leased, _SQL.is_dead_letter)
 """The fragments that together select the deliveries that an endpoint lacks."""
-HISTORY: Final = ("has_arrived_late", "has_arrived_by_replay", "was_discarded_in_incident")
+HISTORY: Final = (_SQL.has_arrived_late, _SQL.has_arrived_by_replay, _SQL.was_discarded_in_incident)
 """Those that select an incident's finished deliveries."""
 
 _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     None: LACKING + HISTORY,
-    Place.ARRIVED: ("has_arrived_late", "has_arrived_by_replay"),
-    Place.WAITING: ("is_queued", "is_leased"),
-    Place.PAUSED: ("is_queued",),
-    Place.DEAD: ("is_dead_letter",),
-    Place.DISCARDED: ("was_discarded_in_incident",),
-    Place.ERASED: ("is_queued", "is_dead_letter", "was_discarded_in_incident"),
+    Place.ARRIVED: (_SQL.has_arrived_late, _SQL.has_arrived_by_replay),
+    Place.WAITING: (_SQL.is_queued, _SQL.is_leased),
+    Place.PAUSED: (_SQL.is_queued,),
+    Place.DEAD: (_SQL.is_dead_letter,),
+    Place.DISCARDED: (_SQL.was_discarded_in_incident,),
+    Place.ERASED: (_SQL.is_queued, _SQL.is_dead_letter, _SQL.was_discarded_in_incident),
 }
 
 
 @cache
-def fragment(name: str, sub: str, *, has_span: bool = False) -> sql.SQL:
+def fill_in(fragment: str, sub: str, *, has_span: bool = False) -> sql.SQL:
     """Return a fragment for one subscription. ``sub`` is the SQL for its id.
 
     One about an incident takes ``incident_params``. Without its span it reads the incident's row.
@@ -42,13 +42,17 @@ def fragment(name: str, sub: str, *, has_span: bool = False) -> sql.SQL:
     columns = IncidentSpan._fields
     incident = {each: _incident_column(each, has_span=has_span) for each in columns}
     end_of_u = _SQL.trouble_ended_at.format(i={each: f"u.{each}" for each in columns})
-    return sql.SQL(getattr(_SQL, name).format(sub=sub, i=incident, trouble_of_u_ended_at=end_of_u))
+    return sql.SQL(fragment.format(sub=sub, i=incident, trouble_of_u_ended_at=end_of_u))
 
 
 def _incident_column(name: str, *, has_span: bool) -> str:
     if not has_span:
         return _SQL.incident_column.format(name)
     return f"%(i_{name})s::{'uuid' if name.endswith('_id') else 'timestamptz'}"
+
+
+HAS_MISSING_DELIVERIES: Final = fill_in(_SQL.has_missing_deliveries, "i.subscription_id")
+"""The condition that incident ``i`` still has deliveries to wait for."""
 
 
 def incident_params(id_: UUID | None, span: IncidentSpan | None) -> dict[str, object]:
@@ -67,15 +71,15 @@ def parts_of_incident(settled_at: datetime | None, removed_at: datetime | None) 
 @cache
 def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
     """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and their ``{place}``."""
-    named = partial(fragment, sub="o.id", has_span=True)
+    filled = partial(fill_in, sub="o.id", has_span=True)
     rows = [
         sql.SQL(_SQL.deliveries_to_count_subquery).format(
-            condition=named(part), is_history=part in HISTORY
+            condition=filled(part), is_history=part in HISTORY
         )
         for part in parts
     ]
     return sql.SQL(template).format(
-        place=named("delivery_place"), rows=sql.SQL(" UNION ALL ").join(rows)
+        place=filled(_SQL.delivery_place), rows=sql.SQL(" UNION ALL ").join(rows)
     )
 
 
@@ -96,17 +100,17 @@ def list_condition(
     sub_sql = "%(f_sub)s" if sub else "d.subscription_id"
     if incident:
         sub_sql = _incident_column("subscription_id", has_span=has_span)
-    named = partial(fragment, sub=sub_sql, has_span=has_span)
+    filled = partial(fill_in, sub=sub_sql, has_span=has_span)
     is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(
-        named("delivery_place"), place
+        filled(_SQL.delivery_place), place
     )
     parts = _PARTS_BY_PLACE[place]
     if not incident and not set(parts) <= set(LACKING):
         return is_in_place
     conditions = [
-        sql.SQL("{} AND {}").format(named(part), named("includes_missing_deliveries"))
+        sql.SQL("{} AND {}").format(filled(part), filled(_SQL.includes_missing_deliveries))
         if incident and part in LACKING
-        else named(part)
+        else filled(part)
         for part in parts
     ]
     if len(parts) > 1 and (incident or sub) and not is_indexed:

@@ -22,7 +22,7 @@ from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_column, fetch_value, read_database_time
 
 _SQL = load_named_statements("health/accounts.sql")
-_READ_DISCARDS: Final = conditions.fragment("read_discards", "%(sub)s", has_span=True)
+_READ_DISCARDS: Final = conditions.fill_in(_SQL.read_discards, "%(sub)s", has_span=True)
 _EVENTS_PASSED_PER_LOOKUP: Final = 5
 _OUTBOX_ROWS_READ: Final = 1_000
 T = TypeVar("T")

@@ -11,7 +11,6 @@ from typing import Any, Final, LiteralString
 from uuid import UUID
 
 from psycopg import Connection, OperationalError, sql
-from psycopg.rows import kwargs_row
 
 from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.health import alerts
@@ -32,7 +31,7 @@ from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_value, is_bound_to_tenant
+from fencepost.store.rows import fetch_all, fetch_value, is_bound_to_tenant
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
@@ -215,8 +214,7 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
 def _fetch_alerts_by_query(
     conn: Connection[Any], query: LiteralString, params: dict[str, Any]
 ) -> list[Alert]:
-    with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
-        rows = cur.execute(query, params, prepare=False).fetchall()
+    rows = fetch_all(conn, _alert_from_row, query, params, prepare=False)
     # Add no node names for a request that is bound to a tenant: tenants must not see them.
     if not rows or is_bound_to_tenant(conn):
         return rows

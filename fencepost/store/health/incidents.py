@@ -52,11 +52,10 @@ class IncidentFilter:
 
 
 def fetch_incidents_by_query(
-    conn: Connection[Any], query: sql.Composed, params: Mapping[str, Any]
+    conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> list[Incident]:
     """Run a query that selects every column of an incident, and return the incidents."""
-    with conn.cursor(row_factory=kwargs_row(incident_from_row), binary=True) as cur:
-        return cur.execute(query, params).fetchall()
+    return fetch_all(conn, incident_from_row, query, params, binary=True)
 
 
 def incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> Incident:  # noqa: ANN401 - a row

@@ -19,7 +19,7 @@ from uuid import UUID
 
 from psycopg import Connection
 from psycopg.errors import QueryCanceled
-from psycopg.rows import args_row, dict_row
+from psycopg.rows import args_row
 
 from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.health import incidents
@@ -47,7 +47,7 @@ from fencepost.store.queries import (
     encode_uuid_array,
     load_named_statements,
 )
-from fencepost.store.rows import fetch_column, fetch_value, read_database_time
+from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_value, read_database_time
 from fencepost.store.sending import deferrals
 from fencepost.subscriptions.states import ChangeCause
 
@@ -81,9 +81,7 @@ _SQL = load_named_statements(
         for name in INCIDENT_COLUMN_NAMES
         if name not in _COLUMNS_SKIPPED_BY_UPSERT
     ),
-    has_missing_deliveries=account_conditions.fragment(
-        "has_missing_deliveries", "i.subscription_id"
-    ).as_string(),
+    has_missing_deliveries=account_conditions.HAS_MISSING_DELIVERIES.as_string(),
 )
 _PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing_subscriptions, ChangeCause.FAILING)
 
@@ -316,8 +314,7 @@ def _settle_incidents(
     fleet is settled only if it is in ``clear_elsewhere``.
     """
     params = {"subs": encode_uuid_array(subs), "settled_after": settled_after}
-    with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        rows = cur.execute(_SQL.list_incidents_to_settle, params).fetchall()
+    rows = fetch_all(conn, as_dict, _SQL.list_incidents_to_settle, params, binary=True)
     changed = []
     for row in rows:
         facts = _SettlingFacts(*map(row.pop, _SettlingFacts._fields))

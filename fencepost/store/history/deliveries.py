@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import dict_row, kwargs_row
+from psycopg.rows import kwargs_row
 
 from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, FILTER_PARAMETERS, DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition, Page
@@ -42,7 +42,7 @@ from fencepost.store.history.audit import (
 from fencepost.store.history.events import find_in_outbox_by_ref, hash_ref
 from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_one, fetch_value
+from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")
@@ -123,8 +123,7 @@ def reload_and_match_deliveries(
     """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
     query = sql.SQL(_SQL.reload_and_match_deliveries).format(conditions=conditions)
-    with conn.cursor(row_factory=kwargs_row(_delivery_with_match_flag)) as cur:
-        return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
+    return fetch_all(conn, _delivery_with_match_flag, query, {**params, "ids": list(ids)})
 
 
 def _delivery_with_match_flag(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
@@ -137,8 +136,7 @@ def _delivery_from_row(*, current_state: str, **rest: Any) -> Delivery:  # noqa:
 
 def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
     """Return a delivery, or raise NotFoundError."""
-    with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
-        delivery = cur.execute(_SQL.get_delivery, {"id": delivery_id}).fetchone()
+    delivery = fetch_one(conn, _delivery_from_row, _SQL.get_delivery, {"id": delivery_id})
     if delivery is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     return delivery
@@ -149,18 +147,19 @@ def list_event_deliveries(
 ) -> list[Delivery]:
     """List an event's deliveries in creation order, or with the worst failures first."""
     params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
-    with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
-        return cur.execute(_SQL.list_event_deliveries, params).fetchall()
+    return fetch_all(conn, _delivery_from_row, _SQL.list_event_deliveries, params)
 
 
 def list_deliveries_of_events(
     conn: Connection[Any], ids: Sequence[UUID], *, maximum: int
 ) -> list[Delivery]:
     """List up to ``maximum`` deliveries for each of these events, oldest first."""
-    with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
-        return cur.execute(
-            _SQL.list_deliveries_of_events, {"ids": list(ids), "maximum": maximum}
-        ).fetchall()
+    return fetch_all(
+        conn,
+        _delivery_from_row,
+        _SQL.list_deliveries_of_events,
+        {"ids": list(ids), "maximum": maximum},
+    )
 
 
 def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
@@ -281,12 +280,11 @@ def replay_delivery(
     reason = validate_action_reason(reason)
     query = _SQL.replay_delivery
     params = {"id": delivery_id, "actor": actor, "reason": reason, "replay_id": None}
-    with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(query, params).fetchone()
-        if row is not None and row["obstacle"] == "moved":
-            # The delivery changed while the statement waited for its row lock. This transaction now
-            # holds that lock, so one retry is enough.
-            row = cur.execute(query, params).fetchone()
+    row = fetch_one(conn, as_dict, query, params)
+    if row is not None and row["obstacle"] == "moved":
+        # The delivery changed while the statement waited for its row lock. This transaction now
+        # holds that lock, so one retry is enough.
+        row = fetch_one(conn, as_dict, query, params)
     if row is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     if row["obstacle"] is not None:
@@ -325,10 +323,12 @@ def discard_delivery(
     """
     require_transaction(conn)
     reason = validate_action_reason(reason)
-    with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(
-            _SQL.discard_delivery, {"id": delivery_id} | discard_sql_params(actor, reason)
-        ).fetchone()
+    row = fetch_one(
+        conn,
+        as_dict,
+        _SQL.discard_delivery,
+        {"id": delivery_id} | discard_sql_params(actor, reason),
+    )
     if row is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     if row["obstacle"] == "discarded":

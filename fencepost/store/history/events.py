@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple, Self
 from uuid import UUID, uuid4
 
 from psycopg import Connection, sql
-from psycopg.rows import dict_row
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import seal_refs, unseal_refs
@@ -29,7 +28,7 @@ from fencepost.store.queries import (
     load_named_statements,
     uuid_array_from_bytes,
 )
-from fencepost.store.rows import fetch_all, fetch_one, fetch_value
+from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value
 
 _SQL = load_named_statements("history/events.sql")
 EVENT_COLUMNS_SQL: Final = sql.SQL(_SQL.event_columns)
@@ -56,8 +55,7 @@ def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UU
         KeyUnavailableError: its key is not in the keyring.
         UndecryptableError: the ciphertext was modified or moved.
     """
-    with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        row = cur.execute(_SQL.read_payload, {"id": event_id}).fetchone()
+    row = fetch_one(conn, as_dict, _SQL.read_payload, {"id": event_id}, binary=True)
     if row is None:
         raise NotFoundError(f"There is no event {event_id}.")
     if row["sealed"] is not None:
@@ -87,8 +85,7 @@ def erase_event(
     require_transaction(conn)
     reason = validate_action_reason(reason)
     event = get_event(conn, event_id)
-    with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(_SQL.erase_event, {"id": event_id}).fetchone()
+    row = fetch_one(conn, as_dict, _SQL.erase_event, {"id": event_id})
     if row is None or row["was_erased"]:
         return event
     if not row["is_erased"]:

@@ -35,7 +35,7 @@ from fencepost.store.history.deliveries import (
 )
 from fencepost.store.history.events import get_event, read_decrypted_payload
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_value
+from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics.trends import read_backlog_trend
 
@@ -128,8 +128,7 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
         "id": delivery.id,
         "tenant": subscription.tenant,
     }
-    with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(_SQL.read_sending_conditions, params).fetchone() or {}
+    row = fetch_one(conn, as_dict, _SQL.read_sending_conditions, params) or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
     may_be_slowed = is_due and not (delivery.is_test or delivery.deferred_for)
     slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if may_be_slowed else {}

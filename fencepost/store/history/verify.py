@@ -16,12 +16,12 @@ from uuid import UUID
 
 import psycopg
 from psycopg import Connection, sql
-from psycopg.rows import class_row, scalar_row
+from psycopg.rows import scalar_row
 
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, UNDER_LEASE, Fact
 from fencepost.ids import uuid7
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_column
+from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("history/verify.sql")
 
@@ -158,9 +158,8 @@ def _id_batch_sql_params(batch: IdBatch) -> dict[str, Any]:
 def _find_violations(
     conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]
 ) -> list[RuleViolation]:
-    with conn.cursor(row_factory=class_row(RuleViolation)) as cur:
-        # Plan each batch separately: a generic plan would visit every partition.
-        return cur.execute(query, params, prepare=False).fetchall()
+    # Plan each batch separately: a generic plan would visit every partition.
+    return fetch_all(conn, RuleViolation, query, params, prepare=False)
 
 
 _BatchCheckFunction: TypeAlias = Callable[[Connection[Any], IdBatch], list[RuleViolation]]

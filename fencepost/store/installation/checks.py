@@ -8,7 +8,6 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import class_row
 
 from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
@@ -88,8 +87,9 @@ def read_sealed_endpoint_urls(
     conn: Connection[Any], *, maximum: int = 1000
 ) -> list[SealedEndpointUrl]:
     """Read the sealed URLs of subscriptions that were not removed."""
-    with conn.cursor(row_factory=class_row(SealedEndpointUrl), binary=True) as cur:
-        return cur.execute(_SQL.read_sealed_endpoint_urls, {"maximum": maximum}).fetchall()
+    return fetch_all(
+        conn, SealedEndpointUrl, _SQL.read_sealed_endpoint_urls, {"maximum": maximum}, binary=True
+    )
 
 
 def list_waiting_payload_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:

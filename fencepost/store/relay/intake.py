@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import TupleRow, class_row, tuple_row
+from psycopg.rows import TupleRow, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
@@ -33,7 +33,7 @@ from fencepost.store.queries import (
     load_named_statements,
 )
 from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
-from fencepost.store.rows import fetch_one, fetch_value
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.traces import Trace
 
 _SQL: Final = load_named_statements("relay/intake.sql")
@@ -128,10 +128,12 @@ def list_stored(
     """Yield the events and refusals with these ids. ``now`` is on the clock of the rows."""
     params = {"ids": encode_uuid_array(ids), "source_id": source_id, "now": now}
     # A prepared plan could be one that scans tables which were small when it was made.
-    with conn.cursor(row_factory=class_row(StoredEvent), binary=True) as events:
-        yield from events.execute(_SQL.list_stored_events, params, prepare=False).fetchall()
-    with conn.cursor(row_factory=class_row(StoredRefusal), binary=True) as refusals:
-        yield from refusals.execute(_SQL.list_stored_refusals, params, prepare=False).fetchall()
+    yield from fetch_all(
+        conn, StoredEvent, _SQL.list_stored_events, params, prepare=False, binary=True
+    )
+    yield from fetch_all(
+        conn, StoredRefusal, _SQL.list_stored_refusals, params, prepare=False, binary=True
+    )
 
 
 def read_sealed(conn: Connection[Any], stored: StoredEvent | StoredRefusal) -> bytes | None:

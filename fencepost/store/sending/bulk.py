@@ -36,7 +36,7 @@ from fencepost.store.history.audit import (
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
 from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_value, read_database_time
+from fencepost.store.rows import fetch_all, fetch_value, read_database_time
 
 _SQL = load_named_statements("sending/bulk.sql")
 
@@ -394,8 +394,7 @@ def query_actions(
     query = sql.SQL(statement).format(
         table=action_table_identifier(kind), columns=action_columns_sql(kind), **parts
     )
-    with conn.cursor(row_factory=class_row(kind)) as cur:
-        return cur.execute(query, params).fetchall()
+    return fetch_all(conn, kind, query, params)
 
 
 def action_table_identifier(kind: type[BulkAction]) -> sql.Identifier:

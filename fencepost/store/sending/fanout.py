@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import TupleRow, args_row, class_row, scalar_row, tuple_row
+from psycopg.rows import TupleRow, args_row, scalar_row, tuple_row
 
 from fencepost.events import is_test_event
 from fencepost.models import Lease
@@ -28,6 +28,7 @@ from fencepost.store.queries import (
     fetch_all_with_raw_cursor,
     load_named_statements,
 )
+from fencepost.store.rows import fetch_one, fetch_value
 from fencepost.store.sending.leases import ClaimedDelivery, FreeWorkerCapacity, SealedPayload
 
 _SQL = load_named_statements("sending/fanout.sql", short_lock_timeout=SHORT_LOCK_TIMEOUT_SQL)
@@ -431,8 +432,7 @@ class OutboxPollResult:
 
 def poll_outbox(conn: Connection[Any]) -> OutboxPollResult:
     """Return whether events await fan-out, and the state of the producers' notifications."""
-    with conn.cursor(row_factory=class_row(OutboxPollResult)) as cur:
-        return cast("OutboxPollResult", cur.execute(_SQL.poll_outbox).fetchone())
+    return cast("OutboxPollResult", fetch_one(conn, OutboxPollResult, _SQL.poll_outbox))
 
 
 def ask_producers_to_notify(conn: Connection[Any], *, seconds: int) -> int:
@@ -440,10 +440,7 @@ def ask_producers_to_notify(conn: Connection[Any], *, seconds: int) -> int:
 
     Only a producer with a lower transaction id can have missed the request.
     """
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cast(
-            "int", cur.execute(_SQL.ask_producers_to_notify, {"seconds": seconds}).fetchone()
-        )
+    return cast("int", fetch_value(conn, _SQL.ask_producers_to_notify, {"seconds": seconds}))
 
 
 def ask_producers_to_keep_notifying(conn: Connection[Any], *, seconds: int) -> None:

@@ -18,11 +18,11 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 from psycopg.pq import TransactionStatus
-from psycopg.rows import class_row
 
 from fencepost.store.connections import is_database_outage
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all
 
 log = logging.getLogger(__name__)
 
@@ -186,16 +186,19 @@ def record_database_refusals(
 
 def read_refused_row_groups(conn: Connection[Any]) -> Sequence[RefusedRowGroup]:
     """Return the refused rows grouped by step and error, the largest groups first."""
-    with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
-        return cur.execute(_SQL.read_refused_row_groups, {"few": _MAX_REASONS_LISTED}).fetchall()
+    return fetch_all(
+        conn, RefusedRowGroup, _SQL.read_refused_row_groups, {"few": _MAX_REASONS_LISTED}
+    )
 
 
 def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedRowGroup]:
     """Return the database errors for which workers currently skip one delivery or event."""
-    with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
-        return cur.execute(
-            _SQL.read_refusals_of_row, {"steps": [*get_args(WriteStepName)], "id": id_}
-        ).fetchall()
+    return fetch_all(
+        conn,
+        RefusedRowGroup,
+        _SQL.read_refusals_of_row,
+        {"steps": [*get_args(WriteStepName)], "id": id_},
+    )
 
 
 def clear_refusals_of_rows(conn: Connection[Any], step: WriteStepName, ids: Sequence[UUID]) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import class_row, tuple_row
+from psycopg.rows import tuple_row
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
@@ -259,8 +259,9 @@ def run_replay_batch(
     updated replay, which is unchanged if no part is due or ``run_batch_skipping_refused`` set
     deliveries aside.
     """
-    with conn.cursor(row_factory=class_row(ReplayPartCursor)) as cur:
-        part = cur.execute(_SQL.read_next_due_replay_part, {"replay_id": replay.id}).fetchone()
+    part = fetch_one(
+        conn, ReplayPartCursor, _SQL.read_next_due_replay_part, {"replay_id": replay.id}
+    )
     if part is None:
         return replay
     limit = limit or min(maximum, _replay_batch_size(replay, part))

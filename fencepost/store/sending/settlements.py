@@ -9,7 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import args_row, class_row, scalar_row
+from psycopg.rows import args_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
@@ -27,6 +27,7 @@ from fencepost.store.queries import (
     encode_uuid_array,
     fetch_all_with_raw_cursor,
 )
+from fencepost.store.rows import fetch_all
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.subscriptions.states import ChangeCause
 
@@ -231,11 +232,12 @@ def record_missing_encryption_keys(conn: Connection[Any], reasons: Mapping[UUID,
 
 def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingEncryptionKeyBacklog]:
     """Return the few missing keys that block the most deliveries."""
-    with conn.cursor(row_factory=class_row(MissingEncryptionKeyBacklog)) as cur:
-        return cur.execute(
-            _SQL.read_missing_encryption_keys,
-            {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED},
-        ).fetchall()
+    return fetch_all(
+        conn,
+        MissingEncryptionKeyBacklog,
+        _SQL.read_missing_encryption_keys,
+        {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED},
+    )
 
 
 def prune_missing_key_records(conn: Connection[Any]) -> bool:

@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import dict_row
 
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter
@@ -18,7 +17,7 @@ from fencepost.deliveries.states import State
 from fencepost.store import lists
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap, filter_within_scan_limit
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_value, read_database_time
+from fencepost.store.rows import as_dict, fetch_all, fetch_value, read_database_time
 from fencepost.store.statistics.figures import read_rollup_ids_for_scope
 
 _SQL = load_named_statements("statistics/dead_groups.sql")
@@ -96,20 +95,19 @@ def read_dead_letter_groups(
         conditions, params, truncated_at = filter_within_scan_limit(conn, scope)
     statement = _SQL.group_newest_dead_letters if as_of is None else _SQL.read_cached_dlq_groups
     query = sql.SQL(statement).format(conditions=conditions)
-    with conn.cursor(row_factory=dict_row) as cur:
-        params |= {
-            "maximum": max(maximum + 1, tallies),
-            "shown": maximum + 1,
-            "newest": DLQ_SIZE_CACHE_THRESHOLD,
-        }
-        rows = cur.execute(query, params, binary=True).fetchall()
-        for row in rows:
-            is_complete_count = row.pop("is_all")
-        ids = [row["sample_id"] for row in rows[:maximum]]
-        samples = {
-            row.pop("id"): row
-            for row in cur.execute(_SQL.read_dlq_group_samples, {"ids": ids}).fetchall()
-        }
+    params |= {
+        "maximum": max(maximum + 1, tallies),
+        "shown": maximum + 1,
+        "newest": DLQ_SIZE_CACHE_THRESHOLD,
+    }
+    rows = fetch_all(conn, as_dict, query, params, binary=True)
+    for row in rows:
+        is_complete_count = row.pop("is_all")
+    ids = [row["sample_id"] for row in rows[:maximum]]
+    samples = {
+        row.pop("id"): row
+        for row in fetch_all(conn, as_dict, _SQL.read_dlq_group_samples, {"ids": ids})
+    }
     groups = [
         DeadGroup(**row, **samples[row["sample_id"]])
         for row in rows[:maximum]

@@ -39,7 +39,7 @@ from fencepost.stats.figures import (
 from fencepost.store.each_node import EachNodeReader
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
-from fencepost.store.rows import fetch_all, fetch_one, fetch_value, read_database_time
+from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value, read_database_time
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID, MINUTE_ROLLUP_RETENTION
 
 _SQL = load_named_statements("statistics/figures.sql")
@@ -303,8 +303,7 @@ def _query_grouped_metrics(
         _SQL.read_counters_and_histograms, "r.*", key, cells_sql.as_string()
     )
     arguments = {**params, "measures": [int(measure) for measure in of]}
-    with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        rows = cur.execute(query, arguments).fetchall()
+    rows = fetch_all(conn, as_dict, query, arguments, binary=True)
     return {
         row.pop("key"): DeliveryMetrics(
             cells=dict(zip(row.pop("cells"), row.pop("counts"), strict=True)), **row

@@ -29,7 +29,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import class_row
 
 from fencepost.deliveries.timeline import SEGMENT_KIND_RULES
 from fencepost.stats import figures
@@ -155,10 +154,13 @@ def roll_up_new_trail_rows(
         "pending": progress.pending,
         "begun_at": progress.begun_at,
     }
-    with conn.cursor(row_factory=class_row(RollupBatchResult)) as cur:
-        result = cur.execute(
-            _fill_rollup_sql_template("roll_up_new_trail_rows"), params, prepare=False
-        ).fetchone()
+    result = fetch_one(
+        conn,
+        RollupBatchResult,
+        _fill_rollup_sql_template("roll_up_new_trail_rows"),
+        params,
+        prepare=False,
+    )
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
     if progress.is_restored:
