@@ -17,9 +17,8 @@ import socket
 import subprocess
 import sys
 import tempfile
-import uuid
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -31,7 +30,7 @@ from flask import Flask
 from hypothesis import HealthCheck
 from hypothesis import settings as examples
 from jinja2 import FileSystemBytecodeCache
-from psycopg import Connection, sql
+from psycopg import Connection
 from werkzeug.routing import Rule
 
 from fencepost.encryption.keyring import Keyring
@@ -44,6 +43,7 @@ from fencepost.worker.bulk import BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
+from support.databases import Databases, FixedTemplate
 from support.fleet import Servers, make_template
 from support.markup import compact_test_responses
 from support.records import Records
@@ -295,36 +295,42 @@ def server() -> Iterator[EmbeddedServer]:
 
 
 @pytest.fixture(scope="session")
-def template(server: EmbeddedServer) -> str:
+def databases(server: EmbeddedServer) -> Iterator[Databases]:
+    with closing(Databases(server)) as found:
+        yield found
+
+
+@pytest.fixture(scope="session")
+def template(databases: Databases) -> str:
     """A fully migrated database, to be cloned."""
     if "TEST_CLUSTER" not in os.environ:
-        _create(server, TEMPLATE, "template0")
-    migrate(_url(server, TEMPLATE))
+        databases.create(TEMPLATE, "template0")
+    migrate(databases.url(TEMPLATE))
     return TEMPLATE
 
 
 @pytest.fixture(scope="session")
-def shared_database(server: EmbeddedServer, template: str) -> str:
+def shared_database(databases: Databases, template: str) -> str:
     """One clone for all tests that roll back what they do."""
-    _create(server, "fencepost_shared", template)
+    databases.create("fencepost_shared", template)
     return "fencepost_shared"
 
 
 @pytest.fixture(scope="session")
 def fresh_database(
-    server: EmbeddedServer, template: str
+    databases: Databases, template: str
 ) -> Callable[..., AbstractContextManager[str]]:
     """Creates databases like ``db_url``, for tests that need several.
 
     ``fresh_database("template0")`` has nothing in it.
     """
+    fixed = {name: FixedTemplate(databases, name) for name in (template, "template0")}
 
     @contextmanager
     def make(template: str = template) -> Iterator[str]:
-        name = f"test_{uuid.uuid4().hex}"
-        _create(server, name, template)
-        yield _url(server, name)
-        _execute(server, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+        clone = fixed[template].clone() if template in fixed else databases.clone(template)
+        with clone as name:
+            yield databases.url(name)
 
     return make
 
@@ -337,16 +343,16 @@ def db_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterat
 
 
 @pytest.fixture(scope="session")
-def receivers_database(server: EmbeddedServer) -> str:
+def receivers_database(databases: Databases) -> str:
     """One database for all tests whose receiver stores data."""
-    _create(server, "receiver", "template0")
+    databases.create("receiver", "template0")
     return "receiver"
 
 
 @pytest.fixture
-def receivers_url(server: EmbeddedServer, receivers_database: str) -> str:
+def receivers_url(databases: Databases, receivers_database: str) -> str:
     """The URL of an empty database for a receiver's own tables."""
-    url = _url(server, receivers_database)
+    url = databases.url(receivers_database)
     with psycopg.connect(url) as connection:
         connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
     return url
@@ -360,9 +366,9 @@ def superuser_url(server: EmbeddedServer, db_url: str) -> str:
 
 
 @pytest.fixture
-def conn(server: EmbeddedServer, shared_database: str) -> Iterator[Connection[Any]]:
+def conn(databases: Databases, shared_database: str) -> Iterator[Connection[Any]]:
     """A connection as Fencepost's login; whatever the test does is rolled back."""
-    yield from _rolled_back(_url(server, shared_database))
+    yield from _rolled_back(databases.url(shared_database))
 
 
 @pytest.fixture
@@ -378,21 +384,6 @@ def _rolled_back(url: str) -> Iterator[Connection[Any]]:
     finally:
         connection.rollback()
         connection.close()
-
-
-def _url(server: EmbeddedServer, name: str) -> str:
-    return server.url().replace("/fencepost?", f"/{name}?")
-
-
-def _create(server: EmbeddedServer, name: str, template: str) -> None:
-    """Clone a database by copying its files, which is faster than through the WAL."""
-    statement = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
-    _execute(server, statement.format(sql.Identifier(name), sql.Identifier(template)))
-
-
-def _execute(server: EmbeddedServer, statement: sql.Composed) -> None:
-    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as connection:
-        connection.execute(statement)
 
 
 @pytest.fixture

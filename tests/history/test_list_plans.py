@@ -16,7 +16,7 @@ import pytest
 from flask import g
 from psycopg.types.numeric import Int8Dumper
 
-from conftest import MakeSettings, _create
+from conftest import MakeSettings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views import probes
@@ -68,8 +68,8 @@ EVENTS = """
 
 
 @pytest.fixture(scope="module")
-def history(server: Any, template: str) -> Iterator[Explained]:
-    _create(server, "test_list_plans", template)
+def history(server: Any, databases: Any, template: str) -> Iterator[Explained]:
+    databases.create("test_list_plans", template)
     with psycopg.connect(server.superuser_url("test_list_plans"), autocommit=True) as conn:
         conn.adapters.register_dumper(int, Int8Dumper)
         subs = [make_subscription(conn) for _ in range(101)]

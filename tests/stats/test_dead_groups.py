@@ -12,7 +12,6 @@ import pytest
 from psycopg import Connection
 from psycopg.types.numeric import Int8Dumper
 
-from conftest import _create
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.alerts import MAX_DEAD_LETTERS_COUNTED, AlertKind
 from fencepost.store.health import alerts
@@ -187,9 +186,9 @@ FILL = """
 
 
 @pytest.fixture(scope="module")
-def crowded(server: Any, template: str) -> Iterator[Explained]:
+def crowded(server: Any, databases: Any, template: str) -> Iterator[Explained]:
     """Many dead letters, in 120 groups."""
-    _create(server, "test_dead_groups", template)
+    databases.create("test_dead_groups", template)
     with psycopg.connect(server.superuser_url("test_dead_groups"), autocommit=True) as conn:
         conn.adapters.register_dumper(int, Int8Dumper)
         subs = [make_subscription(conn) for _ in range(40)]

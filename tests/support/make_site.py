@@ -5,21 +5,23 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 
-import psycopg
 import pytest
-from psycopg import sql
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from support.browser import ELSEWHERE
 from support.dashboard import Site, start, stop
+from support.databases import Databases
 from support.ports import free_port
 from support.records import Records
 
 
 @pytest.fixture(scope="session")
 def make_site(
-    server: EmbeddedServer, template: str, tmp_path_factory: pytest.TempPathFactory
+    server: EmbeddedServer,
+    databases: Databases,
+    template: str,
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[..., Site]]:
     """Dashboards as they are shipped: gunicorn with its threads and pool.
 
@@ -31,9 +33,7 @@ def make_site(
     def make(name: str, **settings: str) -> Site:
         folder = tmp_path_factory.mktemp(name)
         database = f"fencepost_{name}"
-        with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
-            statement = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
-            conn.execute(statement.format(sql.Identifier(database), sql.Identifier(template)))
+        databases.create(database, template)
         keys, endpoint_keys, port = (
             Keyring.generate_key_setting(),
             Keyring.generate_key_setting(),
@@ -42,7 +42,7 @@ def make_site(
         environ = {
             # The import path too: the programs under test are those of this checkout.
             **{each: os.environ[each] for each in ("PATH", "PYTHONPATH") if each in os.environ},
-            "FENCEPOST_DATABASE_URL": server.url().replace("/fencepost?", f"/{database}?"),
+            "FENCEPOST_DATABASE_URL": databases.url(database),
             "FENCEPOST_HOME": str(folder / "home"),
             "FENCEPOST_KEYS": keys,
             "FENCEPOST_ENDPOINT_KEYS": endpoint_keys,

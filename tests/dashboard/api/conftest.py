@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import os
 import subprocess
-import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Protocol
 
-import psycopg
 import pytest
 from flask import Flask
-from psycopg import Connection, sql
+from psycopg import Connection
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
@@ -34,14 +32,10 @@ from support.records import Records
 
 
 @pytest.fixture(scope="module")
-def database(server: EmbeddedServer, template: str) -> Iterator[str]:
+def database(fresh_database) -> Iterator[str]:
     """A migrated database, empty at the module's first test."""
-    name = f"api_{uuid.uuid4().hex}"
-    made = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
-    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
-        conn.execute(made.format(sql.Identifier(name), sql.Identifier(template)))
-        yield server.url().replace("/fencepost?", f"/{name}?")
-        conn.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+    with fresh_database() as url:
+        yield url
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,6 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
-from conftest import _create
 from fencepost.store.connections import force_index_scans
 from fencepost.store.installation import environment
 from fencepost.store.queries import load_named_statements
@@ -44,9 +43,9 @@ LEASE = timedelta(seconds=30)
 
 
 @pytest.fixture(scope="module")
-def crowded(server: Any, template: str) -> Iterator[Explained]:
+def crowded(server: Any, databases: Any, template: str) -> Iterator[Explained]:
     """A database with 300,000 waiting deliveries of 101 subscriptions, analysed while empty."""
-    _create(server, "test_plans", template)
+    databases.create("test_plans", template)
     with psycopg.connect(server.superuser_url("test_plans"), autocommit=True) as conn:
         conn.adapters.register_dumper(int, Int8Dumper)
         conn.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
