@@ -3,6 +3,7 @@
 import os
 import shutil
 import tempfile
+import threading
 import uuid
 from contextlib import contextmanager
 from pathlib import Path
@@ -42,7 +43,16 @@ class Databases:
         name = f"test_{uuid.uuid4().hex}"
         self.create(name, template)
         yield name
+        self._end_sessions(name)
         self._conn.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+    def _end_sessions(self, name):
+        """DROP DATABASE sleeps for 100 ms if it finds a session, even one that is closing."""
+        end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s"
+        for _ in range(100):
+            if not self._conn.execute(end, [name]).rowcount:
+                return
+            threading.Event().wait(0.001)
 
 
 class FixedTemplate:
