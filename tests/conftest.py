@@ -19,19 +19,15 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
-from unittest.mock import patch
 
 import psycopg
 import pytest
-from flask import Flask
 from hypothesis import HealthCheck
 from hypothesis import settings as examples
-from jinja2 import FileSystemBytecodeCache
 from psycopg import Connection
-from werkzeug.routing import Rule
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
@@ -51,7 +47,7 @@ from support.transitions import acting_as, make_step
 from support.waiting import Clock
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright
-pytest_plugins = ["support.leftovers", "support.evaluators"]
+pytest_plugins = ["support.leftovers", "support.evaluators", "support.cheap_apps"]
 compact_test_responses()
 
 KEYS = Keyring.generate_key_setting()
@@ -174,30 +170,6 @@ class MakeSettings(Protocol):
         """Name settings as their fields are: ``settings(db_url, lease_seconds=1)``."""
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _compile_templates_once(tmp_path_factory):
-    """Share compiled templates between the applications that tests create."""
-    cache = FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
-    Flask.jinja_options = {"bytecode_cache": cache}
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _compile_url_builders_on_use():
-    """Werkzeug compiles two functions for each route: three quarters of creating an application."""
-    compile_now = Rule._compile_builder  # noqa: SLF001
-
-    def compile_later(rule, *args):
-        compiled = cache(partial(compile_now, rule, *args))
-
-        def build(*values, **named):
-            return compiled()(*values, **named)
-
-        return build
-
-    with patch.object(Rule, "_compile_builder", compile_later):
-        yield
-
-
 @pytest.fixture
 def clock() -> Clock:
     return Clock()
@@ -287,6 +259,8 @@ def server() -> Iterator[EmbeddedServer]:
             "full_page_writes": "off",
             "shared_buffers": "128MB",
             "jit": "off",  # as in Fencepost's sessions, but also for a test's superuser
+            # PostgreSQL 18's I/O workers only slow down reads of files that are in memory.
+            **({} if bin_dir else {"io_method": "sync"}),
         },
     )
     with chosen:
