@@ -6,7 +6,8 @@ import base64
 import json
 import random
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from ipaddress import ip_network
 from typing import Any
@@ -48,6 +49,18 @@ _LOOPBACK = (ip_network("127.0.0.0/8"),)
 RULES = EndpointEgressRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
 _LEASE = timedelta(seconds=30)
 _OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY} | dict.fromkeys((301, 404, 410), Cause.REJECT)
+
+
+@contextmanager
+def planned_once(conn: Connection[Any]) -> Iterator[None]:
+    """Keep the plans of this block's statements, as a worker does: a claim's takes 20 ms."""
+    ((mode,),) = conn.execute("SHOW plan_cache_mode")
+    threshold = conn.prepare_threshold
+    conn.execute("SET plan_cache_mode = force_generic_plan")
+    conn.prepare_threshold = 0
+    yield
+    conn.prepare_threshold = threshold
+    conn.execute(f"SET plan_cache_mode = {mode}")
 
 
 class Records:
@@ -163,21 +176,32 @@ class Records:
             " WHERE id = %s",
             (delivery_id,),
         )
-        (lease,) = self._claim([delivery_id], worker)
+        with planned_once(self.conn):
+            (lease,) = self._claim([delivery_id], worker)
         return lease
 
     def _claim(self, ids: list[UUID], worker: str) -> list[Lease]:
-        others = "SELECT id FROM webhook_deliveries WHERE id <> ALL(%s) FOR UPDATE"
-        with psycopg.connect(self.url) as blocker:  # claims skip locked rows
-            blocker.execute(others, (ids,))
-            room = FreeWorkerCapacity(
-                slots=5 * len(ids), share=5 * len(ids)
-            )  # of which replays get a fifth
+        slots = 5 * len(ids)  # of which replays get a fifth
+        room = FreeWorkerCapacity(slots=slots, share=slots)
+        has_tenants = self.value("SELECT EXISTS (SELECT FROM webhook_tenants)")
+        with self._others_locked(ids):
             claims = claim_due_deliveries(
-                self.conn, worker_id=worker, lease=_LEASE, room=room
+                self.conn, worker_id=worker, lease=_LEASE, room=room, has_tenants=has_tenants
             ).claimed
         assert len(claims) == len(ids)
         return [claimed.lease for claimed in claims]
+
+    @contextmanager
+    def _others_locked(self, ids: list[UUID]) -> Iterator[None]:
+        """Lock the other unfinished deliveries, so that a claim skips them."""
+        others = (
+            "SELECT FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL AND id <> ALL(%s)"
+        )
+        with ExitStack() as stack:
+            if self.value(f"SELECT EXISTS ({others})", ids):
+                blocker = stack.enter_context(psycopg.connect(self.url))
+                blocker.execute(f"{others} FOR UPDATE", (ids,))
+            yield
 
     def attempt(self, lease: Lease) -> None:
         """Record the start of an attempt."""

@@ -119,7 +119,7 @@ class Relaying:
         self.keyring = keyring
         self.endpoint_keyring = endpoint_keyring
         self.clock = SkippingClock()
-        self.db = ReconnectingDbConnection(url, name="test relay")
+        self.db = ReconnectingDbConnection(url, name="test relay", prefers_indexes=True)
         self._stack = ExitStack()
         self._conn = None
 

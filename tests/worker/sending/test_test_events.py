@@ -80,7 +80,7 @@ def tenant(request):
 def make(superuser_url, db_url, settings, keyring, endpoint_keyring):
     with (
         psycopg.connect(superuser_url, autocommit=True) as conn,
-        closing(ReconnectingDbConnection(db_url, name="test")) as link,
+        closing(ReconnectingDbConnection(db_url, name="test", prefers_indexes=True)) as link,
     ):
         yield lambda **columns: Endpoint(
             conn, settings(db_url), link, keyring, endpoint_keyring, **columns
