@@ -23,9 +23,13 @@ ARN = "arn:aws:kms:eu-west-1:123456789012:key/1234abcd-12ab-34cd-56ef-1234567890
 CONTEXT = {"fencepost:purpose": "payloads"}
 
 
+@pytest.fixture(scope="module")
+def session() -> Any:
+    return boto3.session.Session("id", "secret", region_name="eu-west-1")
+
+
 @pytest.fixture
-def client() -> Any:
-    session = boto3.session.Session("id", "secret", region_name="eu-west-1")
+def client(session: Any) -> Any:
     once = Config(retries={"total_max_attempts": 1})  # retries wait at random, for up to 15 s
     return session.client("kms", endpoint_url="http://127.0.0.1:1", config=once)
 

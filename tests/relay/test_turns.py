@@ -76,8 +76,9 @@ def test_each_tenant_keeps_its_order_beside_late_commits(app, ours, monkeypatch,
                 conn.commit()
             step(ours, relay, rng.randrange(4))
     for _ in range(500):
-        if app.count("relayed_at IS NULL"):
-            step(ours, relay, 1)
+        if not app.count("relayed_at IS NULL"):
+            break
+        step(ours, relay, 1)
     relayed = ours.event_ids()
     for ids in inserted.values():
         assert [each for each in relayed if each in ids] == ids
