@@ -3,6 +3,7 @@
 import re
 
 from werkzeug.test import TestResponse
+from werkzeug.utils import cached_property
 
 _BLOCKS = (
     "article|aside|blockquote|button|caption|dd|details|dialog|div|dl|dt|fieldset|figure|footer|form"
@@ -31,4 +32,4 @@ def compact_test_responses():
         content = response.get_data(as_text=True)
         return compact(content) if response.mimetype == "text/html" else content
 
-    TestResponse.text = property(text)
+    TestResponse.text = cached_property(text)
