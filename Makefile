@@ -80,6 +80,9 @@ NEEDS.bare := git mmdebstrap
 NEEDS.systemd := e2fsprogs mmdebstrap qemu-system-x86
 NEEDS.all := $(sort chromium-headless-shell mmdebstrap $(filter-out micromamba,$(NEEDS.slow)) $(NEEDS.wire) $(NEEDS.browsers) $(NEEDS.pg15) $(NEEDS.languages))
 
+# Larger heaps on huge pages halve the page faults of Python and PostgreSQL.
+test test-slow test-all: export GLIBC_TUNABLES := glibc.malloc.hugetlb=1:glibc.malloc.top_pad=16777216:glibc.malloc.mmap_threshold=33554432
+
 .DEFAULT_GOAL := help
 .PHONY: $(shell sed -n 's/^\([a-z][a-z0-9.-]*\):.*/\1/p' Makefile)
 
