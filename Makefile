@@ -116,8 +116,9 @@ check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and f
 	$(PYTEST) -q tests/worker/leases/test_leases.py
 
 test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; five to ten minutes on two cores
+# One process more than there are cores, because tests also wait for timeouts and polls.
 test.main: needs.test setup
-	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)
+	$(PYTEST) -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)
 test.browser: needs.test setup
 	$(PYTEST) -m '$(QUICK)' $(BROWSER)
 
