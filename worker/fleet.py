@@ -96,7 +96,7 @@ class SyncWithOwnerNodeStep:
             return pause
         with closing(owner), self._db.borrow() as conn:
             try:
-                with translate_database_errors():
+                with translate_database_errors(), node_deadline(owner):
                     report_count = fleet.report_row_changes_to_owner(conn, owner)
                     # The owner node is upgraded last, so it may lack a table that these read.
                     with suppress(UndefinedTable):

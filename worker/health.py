@@ -20,6 +20,7 @@ from fencepost.producer import Producer
 from fencepost.publish import publish_internal_events
 from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet
+from fencepost.store.fleet.asking import node_deadline
 from fencepost.store.fleet.nodes import open_node_connections
 from fencepost.store.health import accounts, alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
@@ -114,7 +115,11 @@ def _is_stranded(
     here: Connection[Any], nodes: Iterable[Connection[Any]], incident: Incident
 ) -> bool:
     since = accounts.read_trouble_since(here, incident)
-    return any(accounts.is_stranded_here(node, incident, since) for node in nodes)
+    for node in nodes:
+        with node_deadline(node):
+            if accounts.is_stranded_here(node, incident, since):
+                return True
+    return False
 
 
 def update_alerts(

@@ -1,12 +1,14 @@
 """A node that freezes after it was connected to."""
 
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import pytest
 
 from fencepost.store.connections import connect
 from fencepost.store.fleet import asking, edits, read_fleet
 from fencepost.store.fleet.nodes import open_node_connections
+from fencepost.store.health import alerts
 
 
 def without_status(nodes):
@@ -23,7 +25,13 @@ def without_edit(nodes):
     ).behind
 
 
-@pytest.mark.parametrize("list_nodes", [without_status, without_mark, without_edit])
+def without_alerts(nodes):
+    with patch.object(type(nodes), "read_health_of_each_node", return_value=[]):  # it froze later
+        alerts.read_node_problems(nodes)
+    return [name for name, conn in nodes.conns.items() if conn.broken]
+
+
+@pytest.mark.parametrize("list_nodes", [without_status, without_mark, without_edit, without_alerts])
 def test_a_frozen_node_is_given_up_at_the_deadline(shared, monkeypatch, list_nodes):
     def connect_to(node):
         return connect(node.url(shared.a.url), role="dashboard")

@@ -25,6 +25,7 @@ from fencepost.health.diagnosis import WAIT_PROBLEM_THRESHOLD
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.health.routes import MIN_CUSTOMERS
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
+from fencepost.store.fleet.asking import node_deadline
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_blocked
 from fencepost.store.health.status import DatabaseStatus
@@ -108,7 +109,7 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
     is_first = first_working_node is None or first_working_node.is_here
     nodes_by_alert: dict[tuple[str, UUID | None], set[str]] = {}
     for name, conn in node_connections.conns.items():
-        with suppress(OperationalError):
+        with suppress(OperationalError), node_deadline(conn):
             for alert in conn.execute(_SQL.list_open_node_and_hold_alerts):
                 nodes_by_alert.setdefault(alert, set()).add(name)
     readings = []
