@@ -115,7 +115,7 @@ check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and f
 	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport
 	$(PYTEST) -q tests/worker/leases/test_leases.py
 
-test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; five to ten minutes on two cores
+test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; three to eight minutes on two cores
 # One process more than there are cores, because tests also wait for timeouts and polls.
 test.main: needs.test setup
 	$(PYTEST) -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)

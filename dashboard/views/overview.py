@@ -273,10 +273,9 @@ def _tables_context(
             period, limit=_MAX_SUBSCRIPTION_ROWS, survey=unhealthy_subscriptions(), then=retrying
         )
 
+    workers = overview.workers if overview else _summarize_workers(read_status(ctx, "workers"))
     return {
-        "workers": overview.workers
-        if overview
-        else _summarize_workers(read_status(ctx, "workers")),
+        "workers": workers,
         "read_table": subscription_table,
         "read_retries": retries_by_subscription,
     }

@@ -1,5 +1,6 @@
 -- The rules that statements of several files share. The loader (queries.py) fills them in by name.
 -- Unless a rule takes the row as an argument, d is a delivery, s a subscription, i an incident and w a worker.
+-- The loader adds no parentheses, so write NOT ({…}) around a rule that has several parts.
 -- Rules that an index or the schema's own functions need are functions, such as fencepost_is_test.
 
 -- name: no_condition
@@ -115,8 +116,7 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
 -- Paused subscriptions and tenants are excluded, because the pause is reported instead.
 i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
 AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
-AND {is_active}
-AND NOT {has_paused_tenant}
+AND {is_active} AND NOT {has_paused_tenant}
 
 -- name: is_still_failing
 -- After a resume, or the removal of its failing expression, a subscription counts as failing only once it fails again.

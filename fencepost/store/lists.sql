@@ -151,7 +151,8 @@ AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detai
 
 -- name: is_counted_in_segment_duration
 b.state = ANY ({states}::text[]) AND {duration} >= %(f_min_ms)s * interval '1 millisecond'
-AND ({is_kept_back}::boolean = (coalesce(a.detail ->> 'waited_for', '') = ANY ({kept_back_reasons}::text[]))) IS NOT FALSE
+AND ({is_kept_back}::boolean
+     = (coalesce(a.detail ->> 'waited_for', '') = ANY ({kept_back_reasons}::text[]))) IS NOT FALSE
 
 -- name: retry_due_at
 CASE b.state WHEN 'RETRIED' THEN (b.detail ->> 'due_at')::timestamptz END

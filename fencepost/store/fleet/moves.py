@@ -58,7 +58,7 @@ _NON_CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=20)
 _EVENTS_PER_BATCH: Final = 1000
 _NO_PROGRESS_PAUSE_SECONDS: Final = 0.05
 # A worker that has sent no heartbeat for this long counts as dead.
-_WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(minutes=1)
+_RECLAIM_LEASES_AFTER_SILENCE: Final = timedelta(minutes=1)
 _LOCK_CONFLICT_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 
 
@@ -765,7 +765,7 @@ class SingleTenantMove:
         """
         conn = self._mover.connection_to_node(self.source, "upkeep")
         leases.reclaim_expired_leases(
-            conn, worker_id="tenant move", silence=_WORKER_HEARTBEAT_TIMEOUT
+            conn, worker_id="tenant move", silence=_RECLAIM_LEASES_AFTER_SILENCE
         )
         is_caught_up = False
         while not is_caught_up:

@@ -203,9 +203,9 @@ def _read_parts(
         )
         rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=events), params)
     if erased := [period for period in periods if period.erased]:
-        events = sql.SQL(_SQL.erased_passed_by_events_subquery).format()
+        passed_by = sql.SQL(_SQL.erased_passed_by_events_subquery)
         params = {"passed_by": sub, "since": erased[0].since}
-        rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=events), params)
+        rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=passed_by), params)
     return replace(account, off_periods=periods, given_up=tuple(GivenUp(*row) for row in rows))
 
 

@@ -164,7 +164,8 @@ earlier AS MATERIALIZED (
              ORDER BY d.replay_id DESC, d.id DESC LIMIT 1)) AS position
 ),
 new AS MATERIALIZED (
-    SELECT h.*, (ARRAY(SELECT fencepost_uuid7(t.now) FROM locked_events CROSS JOIN t ORDER BY 1))[h.n] AS delivery_id FROM locked_events h
+    SELECT h.*, (ARRAY(SELECT fencepost_uuid7(t.now) FROM locked_events CROSS JOIN t ORDER BY 1))[h.n] AS delivery_id
+      FROM locked_events h
 ),
 made AS (
     INSERT INTO webhook_deliveries
