@@ -6,6 +6,10 @@
 -- name: no_condition
 true
 
+-- name: now_subquery
+-- Without OFFSET 0, each use of the column would read the clock again.
+(SELECT fencepost_now() AS now OFFSET 0)
+
 -- name: is_own_type(type)
 -- Whether an event type, or a pattern, is one of Fencepost's own: an alert, a notice or a test.
 {type} LIKE 'fencepost.%%'

@@ -54,3 +54,12 @@ def test_worker_is_alive_for_all_or_for_none(viewer, records, state, silence, is
     assert ("workers" not in doctors_problems(conn)) is is_alive
     assert (AlertKind.JOB_FAILING in alerts(conn)) is is_alive
     assert gauge(viewer, "workers") == is_alive
+
+
+def test_doctor_names_the_worker_with_the_last_heartbeat_although_it_stopped(records):
+    records.beat("killed")
+    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '1 hour'")
+    records.beat("stopped")
+    records.conn.execute("UPDATE webhook_workers SET state = 'stopped' WHERE worker_id = 'stopped'")
+    finding = next(check_workers_and_queue(DatabaseStatus(records.conn)))
+    assert finding.message.endswith("stopped was the last")

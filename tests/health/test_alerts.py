@@ -491,3 +491,11 @@ def test_many_failing_subscriptions_alert_in_batches_without_diagnoses(watch, mo
     watch.wait(601)
     for count in (2, 1, 0):
         assert [each["kind"] for each in watch.look(1)] == ["subscription.failing"] * count
+
+
+def test_alert_of_a_past_problem_closes_at_the_instant_that_it_opens(superuser):
+    """Or its summary would begin with "Resolved after" whenever the real clock ticks in between."""
+    for _ in range(20):
+        superuser.execute("UPDATE webhook_alerts_evaluated SET at = now() - interval '3 minutes'")
+        (alert,) = alerts.open_and_close_alerts(superuser, [])
+        assert alert.summary.startswith("No worker ran for")

@@ -27,8 +27,8 @@ def check_workers_and_queue(status: DatabaseStatus) -> Iterator[DoctorFinding]:
     if alive:
         yield ok("workers", f"{len(alive)} alive")
     else:
-        silent = [each for each in status.workers if each.beat_at and each.state != "stopped"]
-        last = f"; {silent[0].worker_id} was the last" if silent else ""
+        beats = {each.beat_at: each.worker_id for each in status.workers if each.beat_at}
+        last = f"; {beats[max(beats)]} was the last" if beats else ""
         yield problem("workers", f"none is alive: nothing is sent{last}", "fencepost worker")
     for worker in alive:
         if worker.trouble:

@@ -91,7 +91,7 @@ SELECT u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer FROM found u
 -- Unlike read_session, leave last_seen_at unchanged.
 SELECT s.token_hash
   FROM webhook_sessions s
- CROSS JOIN (SELECT fencepost_now() AS now) t
+ CROSS JOIN {now_subquery} t
   JOIN webhook_users u ON u.id = s.user_id
  WHERE s.token_hash = ANY (%(token_hashes)s) AND {is_session_valid}
 UNION ALL
@@ -105,7 +105,7 @@ SELECT secret_hash FROM webhook_tenant_tokens
 -- name: list_sessions
 SELECT s.id, s.address, s.agent, s.by_link, s.created_at, s.last_seen_at, s.token_hash = %(current)s AS is_current
   FROM webhook_sessions s
- CROSS JOIN (SELECT fencepost_now() AS now) t
+ CROSS JOIN {now_subquery} t
   JOIN webhook_users u ON u.id = s.user_id
  WHERE s.user_id = %(user_id)s AND {is_session_valid}
  ORDER BY s.last_seen_at DESC

@@ -233,7 +233,7 @@ WITH a AS (
     INSERT INTO webhook_alerts (id, kind, subscription_id, value, since, seen_at, opened_at, closed_at)
     SELECT fencepost_uuid7(t.now), %(kind)s, {all_subscriptions_id},
            extract(epoch FROM %(until)s - %(since)s), %(since)s, %(until)s, t.now, t.now
-      FROM (SELECT fencepost_now() AS now) t
+      FROM {now_subquery} t
     RETURNING *
 )
 SELECT {alert_columns} FROM a LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
@@ -246,7 +246,7 @@ WITH a AS (
     INSERT INTO webhook_alerts (id, kind, subscription_id, value, note, since, seen_at, opened_at, closed_at)
     SELECT fencepost_uuid7(t.now), 'subscription.off', s.id, 0, s.paused_reason, s.off_at, t.now, t.now, t.now
       FROM webhook_subscriptions s
-     CROSS JOIN (SELECT fencepost_now() AS now) t
+     CROSS JOIN {now_subquery} t
      WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[])
        AND {is_tracked_by_this_node}
        AND s.off_at > (SELECT coalesce(e.at, t.now) - interval '1 hour' FROM webhook_alerts_evaluated e)

@@ -278,7 +278,7 @@ INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id,
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq,
        CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END, t.now, t.now
   FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)
- CROSS JOIN (SELECT fencepost_now() AS now) t
+ CROSS JOIN {now_subquery} t
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = i.id AND d.next_attempt_at IS NOT NULL OFFSET 0) d
  ORDER BY d.subscription_id, i.reason
 ON CONFLICT (subscription_id, reason) DO UPDATE

@@ -8,7 +8,7 @@ SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.pau
        greatest(date_part('epoch', t.now - coalesce(s.read_at, s.created_at)), 0) AS unread_seconds, s.clock_ahead,
        (SELECT count(*) FROM webhook_source_refusals r
          WHERE r.source_id = s.id AND r.state IN ('refused', 'retrying')) AS refused
-  FROM webhook_sources s CROSS JOIN (SELECT fencepost_now() AS now) t
+  FROM webhook_sources s CROSS JOIN {now_subquery} t
  WHERE s.name = coalesce(%(name)s, s.name)
  ORDER BY s.name
 
@@ -101,7 +101,7 @@ renewed AS (
            read_at = coalesce(t.now - make_interval(secs => r.read_ago), s.read_at),
            caught_up_at = coalesce(t.now - make_interval(secs => r.caught_up_ago), s.caught_up_at),
            clock_ahead = coalesce(r.caught_up_by_source - date_part('epoch', t.now) + r.caught_up_ago, s.clock_ahead)
-      FROM locked r CROSS JOIN (SELECT fencepost_now() AS now) t
+      FROM locked r CROSS JOIN {now_subquery} t
      WHERE s.id = r.id
     RETURNING s.id
 )

@@ -7,7 +7,7 @@
 INSERT INTO webhook_refused_rows AS r (step, id, error, since, refused_at, retry_at)
 SELECT %(step)s, i.id, i.error, t.now, t.now, t.now + %(shortest)s
   FROM unnest(%(ids)s::uuid[], %(errors)s::text[]) AS i(id, error)
- CROSS JOIN (SELECT fencepost_now() AS now) t
+ CROSS JOIN {now_subquery} t
  ORDER BY i.id
 ON CONFLICT (step, id) DO UPDATE
    SET error = excluded.error, refused_at = excluded.refused_at,
