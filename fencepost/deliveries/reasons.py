@@ -227,7 +227,7 @@ _ALL_REASONS: Final = (
         label="No OAuth2 token",
         operator_text="there is no OAuth2 token for its endpoint",
         blame=("Settings", "The OAuth2 server gave no token. Check it and the credentials."),
-        customer_text="Your token server gave us no OAuth2 token",
+        customer_text="We could not get an OAuth2 token from your token server",
         customer_advice=(
             "Check that it is running, and the endpoint's token URL, client id and secret."
         ),
