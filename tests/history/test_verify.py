@@ -272,6 +272,17 @@ def test_each_rule_detects_its_corruption(
     assert rule in names(broken(db, history.seen))
 
 
+def test_write_fenced_while_its_reissued_token_was_being_claimed_is_no_violation(db, history):
+    db.execute(
+        "INSERT INTO webhook_fenced_writes"
+        " (delivery_id, worker_id, fencing_token, would_write, noted_at)"
+        " SELECT delivery_id, worker_id, fencing_token, 'heartbeat', created_at"
+        " FROM webhook_delivery_attempts WHERE delivery_id = %s AND state = 'LEASED'",
+        [history.well],
+    )
+    check(db, history.seen)
+
+
 def test_received_requests_that_contradict_the_trail_are_detected(
     db: Connection[Any], history: History
 ) -> None:

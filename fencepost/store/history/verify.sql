@@ -258,10 +258,10 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.stat
         WHERE a.delivery_id = f.delivery_id AND a.worker_id = f.worker_id AND a.fencing_token = f.fencing_token
           AND a.state IN ('DELIVERED', 'FAILED', 'RELEASED')
           -- A failover that loses commits can issue the same fencing token again,
-          -- for a new lease after the write was fenced.
+          -- for a new lease. Its claim may begin before the old write is fenced, but not its attempt.
           AND NOT EXISTS (SELECT FROM webhook_delivery_attempts l
                            WHERE l.delivery_id = f.delivery_id AND l.fencing_token = f.fencing_token
-                             AND l.state = 'LEASED' AND l.created_at > f.noted_at)
+                             AND l.state IN ('LEASED', 'ATTEMPTED') AND l.created_at > f.noted_at)
         LIMIT 1) a
 
 -- name: whole_outbox
