@@ -558,6 +558,8 @@ def _explain(app: Flask, conn: Connection[Any], url: str, headers: Headers) -> N
     ms, query, params = max(reads, key=lambda statement: statement[0])
     print(f"\n{url} runs {len(_Recorder.statements)} statements; the slowest takes {ms:.0f} ms:")
     text = query.as_string(conn) if isinstance(query, sql.Composable) else query
+    if isinstance(text, bytes):
+        text = text.decode()
     with conn.transaction(force_rollback=True):
         conn.execute("SET LOCAL statement_timeout = 0")
         for (line,) in conn.execute(f"EXPLAIN (ANALYZE, BUFFERS) {text}".encode(), params):

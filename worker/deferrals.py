@@ -11,11 +11,20 @@ from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.health import tracking
 from fencepost.store.rows import force_index_order
 from fencepost.store.sending import deferrals
+from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
 
 _ENDPOINTS_REVIEWED_PER_SECOND: Final = 500
 _MAX_REVIEW_INTERVAL_SECONDS: Final = 10.0
+
+
+def follow_rests(db: ReconnectingDbConnection, in_flight: LeaseRegistry) -> float:
+    """Stop claiming for the endpoints that have just asked any worker for a rest."""
+    with db.borrow() as conn:
+        for subscription_id, seconds in deferrals.list_new_rests(conn):
+            in_flight.pause_subscription_claims(subscription_id, seconds)
+    return USUAL_PAUSE
 
 
 class ReviewDeferralsStep:

@@ -325,9 +325,10 @@ class LeaseRegistry:
             self._boosts.record_failure(subscription_id)
 
     def pause_subscription_claims(self, subscription_id: UUID, seconds: float) -> None:
-        """Claim nothing for a subscription for ``seconds``, because its requests cannot be sent."""
+        """Claim nothing for a subscription for at least ``seconds``, apart from tests."""
         with self._lock:
-            self._claims_paused_until[subscription_id] = self._clock() + seconds
+            paused_until = self._claims_paused_until.get(subscription_id, -math.inf)
+            self._claims_paused_until[subscription_id] = max(paused_until, self._clock() + seconds)
 
     def slowed_down_subscriptions(self) -> dict[UUID, EndpointSlowdownReport]:
         """Return the subscriptions that failed recently and have not regained their share."""

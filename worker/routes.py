@@ -5,10 +5,9 @@ from __future__ import annotations
 import logging
 import random
 from dataclasses import replace
-from datetime import timedelta
 from typing import Final, cast
 
-from fencepost.deliveries.retry import escape_and_truncate
+from fencepost.deliveries.retry import MAX_LOCAL_ERROR_DELAY, escape_and_truncate
 from fencepost.deliveries.states import Cause
 from fencepost.health.routes import UNANSWERED_ERRORS, RouteName
 from fencepost.models import ErrorClass
@@ -20,7 +19,6 @@ from fencepost.worker.loop import ReconnectingDbConnection
 log = logging.getLogger(__name__)
 
 ROUTE_POLL_SECONDS: Final = 2.0
-_RETRY_SECONDS: Final = (50, 100)
 
 
 class FailingRoutes:
@@ -56,7 +54,7 @@ class FailingRoutes:
         return replace(
             failure,
             cause=Cause.RETRY,
-            delay=timedelta(seconds=self._rng.uniform(*_RETRY_SECONDS)),
+            delay=MAX_LOCAL_ERROR_DELAY * self._rng.uniform(0.5, 1),
             error=ErrorClass.LOCAL_ERROR,
             message=escape_and_truncate(message),
             detail={**detail, "symptom": error},

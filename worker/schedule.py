@@ -17,7 +17,7 @@ from fencepost.store.sending.fanout import correct_future_times
 from fencepost.worker import bulk, fleet, health, heartbeat, payload_checks, reindex, routes, upkeep
 from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.deferrals import ReviewDeferralsStep
+from fencepost.worker.deferrals import ReviewDeferralsStep, follow_rests
 from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.jobs import Job, in_batches
@@ -109,6 +109,7 @@ def list_jobs(
         Job("search index", buckets, "upkeep", every=30, idle=300),
         Job("incidents", incidents, "upkeep", every=2, idle=300),
         Job("deferrals", deferrals, "upkeep", every=2, idle=IDLE_WORK_POLL_SECONDS),
+        Job("rests", partial(follow_rests, db, in_flight), "upkeep", every=2, idle=300),
         Job("routes", failing_routes, "upkeep", every=routes.ROUTE_POLL_SECONDS, idle=300),
         Job("notices", notices, "upkeep", every=alert_seconds),
         Job("slowdowns", slowdowns, "upkeep", every=heartbeat.SLOWDOWN_REPORT_INTERVAL_SECONDS),

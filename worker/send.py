@@ -10,9 +10,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from http import HTTPStatus
-from typing import Final
+from typing import Final, cast
 
+from fencepost.deliveries.probes import PROBE_INTERVAL
 from fencepost.deliveries.retry import (
+    MAX_LOCAL_ERROR_DELAY,
     SUCCESS_STATUSES,
     AttemptVerdict,
     ClassifiedAttempt,
@@ -238,10 +240,11 @@ class DeliverySender:
             settlement = self._with_minimum_retry_delay(
                 sent.prepared, reply, self._blame_worker_if_stalled(settlement)
             )
+            self._rest_if_asked(sent.prepared, settlement)
         # This comes first, because requests that hang must give way whoever is to blame.
         self._adjust_concurrency(sent, settlement)
         if settlement.error is not None and (ours := self._excuse_route(settlement)):
-            self._pause_claims(sent.prepared)
+            self._pause_claims(sent.prepared, PROXY_FAILURE_PAUSE_SECONDS)
             settlement = ours
         self._log_attempt(sent, settlement)
         self._settle(self._attach_sealed_response(sent, reply, settlement))
@@ -258,19 +261,24 @@ class DeliverySender:
         if needs_token and prepared.endpoint.oauth2:
             min_delay = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
-            self._pause_claims(prepared)
-            min_delay = self._proxy_backoff.delay_after_failure("proxy")
+            self._pause_claims(prepared, PROXY_FAILURE_PAUSE_SECONDS)
+            min_delay = min(self._proxy_backoff.delay_after_failure("proxy"), MAX_LOCAL_ERROR_DELAY)
         else:
             return failure
         if failure.delay is None:
             return failure
         return replace(failure, delay=max(failure.delay, min_delay))
 
-    def _pause_claims(self, prepared: PreparedDelivery) -> None:
+    def _rest_if_asked(self, prepared: PreparedDelivery, failure: LeaseOutcome) -> None:
+        """Begin a rest at once. Its incident tells the other workers, and defers what waits."""
+        is_limited = failure.status == HTTPStatus.TOO_MANY_REQUESTS
+        if is_limited and prepared.endpoint.sealed.retry_preset == "three-days":
+            seconds = cast("int", failure.detail.get("retry_after_ms", 0)) / 1000
+            self._pause_claims(prepared, min(seconds, PROBE_INTERVAL.total_seconds()))
+
+    def _pause_claims(self, prepared: PreparedDelivery, seconds: float) -> None:
         if not prepared.claimed.is_test:
-            self._in_flight.pause_subscription_claims(
-                prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
-            )
+            self._in_flight.pause_subscription_claims(prepared.claimed.subscription_id, seconds)
 
     def _adjust_concurrency(self, sent: SentAttemptContext, settlement: LeaseOutcome) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
@@ -436,7 +444,8 @@ def _decide_retry_or_dead_letter(
     attempts_used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # An error on the worker's side does not use up an attempt.
-        return Cause.RETRY, policy.delay_with_jitter(attempts_used, rng), "local_error"
+        usual_delay = policy.delay_with_jitter(attempts_used, rng)
+        return Cause.RETRY, min(usual_delay, MAX_LOCAL_ERROR_DELAY), "local_error"
     delay = policy.next_delay_unless_exhausted(
         attempts_used,
         first_attempt_at=attempted.first_attempt_at,

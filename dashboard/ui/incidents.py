@@ -245,7 +245,7 @@ def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:
     send = None
     if account.has_sendable and not report.is_replaying:
         send = f"Send {report.count_in_words(account.sendable)} now"
-    if incident.is_open and not report.is_endpoint_answering:
+    if incident.is_open and not (report.is_endpoint_answering or incident.is_excused):
         needs_click = (account.dead or account.to_fetch) if report.is_down else account.has_sendable
         follow_up = " Then send what is missing." if needs_click else ""
         return NextStepAdvice(f"{_suggest_endpoint_fix(report)}{follow_up}".strip(), "bad", send)
@@ -287,7 +287,7 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
     if account.to_close:
         advice = "What was erased cannot be sent. Discard it to close the incident."
         return NextStepAdvice(advice, "warn")
-    if report.incident.is_open:
+    if report.is_endpoint_answering:
         seconds = RECOVERED_AFTER_NO_FAILURE_FOR.seconds
         return NextStepAdvice(f"The incident ends after {seconds} s without a failure.", "busy")
     return None

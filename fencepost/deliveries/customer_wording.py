@@ -179,7 +179,7 @@ def describe_trail_row(row: TrailRow) -> str:
 
 def _describe_replay_or_discard(row: TrailRow) -> str:
     if row.is_brought_forward:
-        return "Your server was back, so we brought the retry forward"
+        return "Your server seemed to be back, so we brought the retry forward"
     who = "We" if (row.detail or {}).get("operator") == _MASKED_OPERATOR_NAME else "You"
     verb = "replayed" if row.state == Fact.REPLAYED else "cancelled"
     return f"{who} {verb} it"

@@ -299,7 +299,7 @@ def _describe_why_queued(timeline: Timeline) -> str:  # noqa: PLR0911 - one retu
         case Fact.RELEASED:
             return f"{describe_trail_row(fact_row)}."
         case Fact.REPLAYED if fact_row.is_brought_forward:
-            return "Its retry was brought forward when the endpoint came back."
+            return "Its retry was brought forward because the endpoint may be back."
         case _:
             return f"{detail.get('operator') or fact_row.worker_id} replayed it."
 
@@ -706,7 +706,7 @@ def _describe_released(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 def _describe_replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
     if row.is_brought_forward:
-        return "Retry brought forward: the endpoint is back"
+        return "Retry brought forward: the endpoint may be back"
     bulk = f" in replay {detail['replay_id']}" if detail.get("replay_id") else ""
     operator = detail.get("operator") or row.worker_id
     return f"Replayed by {operator}{bulk}{_after_colon(detail.get('reason'))}"

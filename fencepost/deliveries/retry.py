@@ -20,6 +20,7 @@ DEFAULT_MAX_ATTEMPTS: Final = SendingOptions().max_attempts
 DEFAULT_BACKOFF_BASE: Final = timedelta(seconds=SendingOptions().backoff_base_seconds)
 DEFAULT_BACKOFF_CAP: Final = timedelta(seconds=SendingOptions().backoff_cap_seconds)
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
+MAX_LOCAL_ERROR_DELAY: Final = timedelta(seconds=100)  # after a failure on our side
 SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
 # A request with one of these errors cannot be sent, and a retry would fail in the same way.

@@ -17,6 +17,7 @@ from uuid import UUID
 
 from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
 from fencepost.deliveries.places import IncidentSpan
+from fencepost.deliveries.probes import PROBE_INTERVAL
 from fencepost.subscriptions.states import ChangeCause, SubscriptionState
 from fencepost.text import format_utc_minute
 
@@ -56,7 +57,7 @@ _RESTORED_AFTER_OUR_OUTAGE: Final = (
     *("cause", "status", "last_failure_id", "last_failure_seq", "last_failure_at"),
     *("last_success_at", "succeeding_since", "recovered_at", "relapses"),
 )
-_EDIT_IS_REPAIR_AFTER: Final = timedelta(days=1)
+_DAY: Final = timedelta(days=1)
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -143,6 +144,8 @@ class AttemptOutcome(NamedTuple):
         is_rejected: the failure is of a kind that is not retried.
         is_first: the delivery's first failure at its receiver, or its first since it had finished.
         tried_since: the delivery's first attempt.
+        rest: for how long a 429 has asked us to rest.
+        is_test: the successes are of test events.
     """
 
     subscription_id: UUID
@@ -157,6 +160,8 @@ class AttemptOutcome(NamedTuple):
     is_rejected: bool = False
     is_first: bool = False
     tried_since: datetime | None = None
+    rest: timedelta | None = None
+    is_test: bool = False
 
 
 class SubscriptionSnapshot(NamedTuple):
@@ -166,7 +171,6 @@ class SubscriptionSnapshot(NamedTuple):
         stopped_at: when it was paused, turned off or removed.
         resumed_at: when it, or its tenant, was last resumed.
         has_expression: it has a filter or a transformation.
-        blocked_until: when a hold or a failure on our side last ended.
     """
 
     id: UUID
@@ -177,7 +181,6 @@ class SubscriptionSnapshot(NamedTuple):
     resumed_at: datetime | None = None
     has_expression: bool = True
     edited_at: datetime | None = None
-    blocked_until: datetime | None = None
 
 
 class MinuteOutcomeCounts(NamedTuple):
@@ -214,11 +217,17 @@ class Incident:
         before_streak: the columns to restore if the streak turns out to be an outage of ours.
         down_since: the start of the last outage that made the endpoint down. It is down until a
             later success or resume; see ``webhook_down_endpoints``.
+        rests_since: the start of the last rest, which ends at ``rests_until``. If that is also
+            ``down_since``, the endpoint is down for just as long.
+        edited_at: the subscription's last edit that this record has seen.
+        excused_at: when the failures since the last success were found to be caused by us.
         oldest_delivery_id: the oldest delivery that has failed.
         minutes: counts per minute within ``FAILURE_RATE_WINDOW``.
             ``failed``, ``delivered`` and ``dead`` are their sums.
         review_at: when to re-evaluate the incident even without new outcomes.
         steps: history entries that have not been stored yet.
+        ended_gaps: the start and end of each time without a success that has just ended.
+        may_be_repaired: a test has just passed, or the subscription was edited.
     """
 
     id: UUID
@@ -252,6 +261,10 @@ class Incident:
     last_refusal_at: datetime | None = None
     before_streak: dict[str, object] | None = field(default=None, compare=False)
     down_since: datetime | None = None
+    rests_since: datetime | None = None
+    rests_until: datetime | None = None
+    edited_at: datetime | None = None
+    excused_at: datetime | None = None
     first_failure_id: UUID
     first_failure_seq: int
     last_failure_id: UUID
@@ -263,7 +276,11 @@ class Incident:
     delivered: int = 0
     dead: int = 0
     review_at: datetime | None = None
-    steps: list[IncidentHistoryStep] = field(default_factory=list, compare=False)
+    steps: list[IncidentHistoryStep] = field(default_factory=list, init=False, compare=False)
+    ended_gaps: list[tuple[datetime, datetime]] = field(
+        default_factory=list, init=False, compare=False
+    )
+    may_be_repaired: bool = field(default=False, init=False, compare=False)
 
     @property
     def stage(self) -> IncidentStage:
@@ -287,11 +304,13 @@ class Incident:
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
 
     @property
-    def is_back_after_pause(self) -> bool:
-        """Whether the endpoint was down, then paused and resumed, and has just recovered."""
-        if not (self.down_since and self.resumed_at and self.resumed_at > self.down_since):
-            return False
-        return any(step.kind == HistoryStepKind.RECOVERED for step in self.steps)
+    def is_excused(self) -> bool:
+        """Whether our own events or our own outage explain the failures since the last success."""
+        return self.excused_at is not None and self.excused_at >= self.last_failure_at
+
+    def is_resting(self, at: datetime) -> bool:
+        """Return whether the endpoint rests, as it asked with a 429."""
+        return self.rests_until is not None and at < self.rests_until
 
     @property
     def auto_pause_reason_if_due(self) -> str | None:
@@ -304,14 +323,15 @@ class Incident:
 
     def add_attempt_outcome(self, outcome: AttemptOutcome, endpoint: SubscriptionSnapshot) -> None:
         """Count one failed attempt, or all successful attempts of one second."""
-        if outcome.cause and outcome.delivery_id:
-            if self._restarts_days_until_pause(outcome, endpoint.edited_at):
+        if outcome.is_test:
+            self.may_be_repaired = True
+            self.outage_since = None
+        elif outcome.cause and outcome.delivery_id:
+            if self.is_of_own_events or not self._has_failed_since_resume:
                 self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
-            elif self.pauses_at and (blocked_until := endpoint.blocked_until):
-                # Time in which we may not have tried is no evidence either.
-                self.pauses_at += max(
-                    timedelta(), min(blocked_until, outcome.at) - self.last_failure_at
-                )
+            elif self.pauses_at:
+                # Days without a request are no evidence.
+                self.pauses_at += max(timedelta(), outcome.at - self.last_failure_at - _DAY)
             self._add_failure(outcome, outcome.delivery_id)
         else:
             self._add_successes(outcome, has_expression=endpoint.has_expression)
@@ -331,6 +351,8 @@ class Incident:
             self.status = failure.status
             if failure.status:
                 self.last_refusal_at = failure.at
+        if failure.rest:
+            self._rest(failure.at, failure.rest)
         if not self.last_success_at or failure.at >= self.last_success_at:
             self.streak += 1
             self.success_streak = 0
@@ -341,10 +363,24 @@ class Incident:
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
 
+    def _rest(self, at: datetime, length: timedelta) -> None:
+        """Begin or extend a rest. A short one only stops claims, as deferring is costly."""
+        if not self.is_resting(at):
+            self.rests_since = at
+            self.down_since = None
+        self.rests_until = max(at + length, self.rests_until or at)
+        if length > PROBE_INTERVAL:
+            self.down_since = self.rests_since
+
+    def _end_rest(self, at: datetime) -> None:
+        if self.is_resting(at):
+            self.rests_until = at
+
     def _add_to_outage(self, failure: AttemptOutcome) -> None:
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:  # the endpoint got no request
             return
-        if failure.is_rejected or failure.status == HTTPStatus.TOO_MANY_REQUESTS:
+        is_limited = failure.status == HTTPStatus.TOO_MANY_REQUESTS or self.is_resting(failure.at)
+        if failure.is_rejected or is_limited:
             self.outage_since = None
             return
         if self.outage_since is None or not self._has_lasted_since(self.outage_since):
@@ -372,15 +408,8 @@ class Incident:
 
     def _has_lasted_since(self, start: datetime) -> bool:
         """Outcomes that are recorded together share their time, so a success then counts too."""
-        return all(at is None or at < start for at in (self.last_success_at, self.resumed_at))
-
-    def _restarts_days_until_pause(
-        self, failure: AttemptOutcome, edited_at: datetime | None
-    ) -> bool:
-        """Return whether the time before a failure is no evidence that real events kept failing."""
-        was_edited = edited_at is not None and edited_at > self.last_failure_at
-        was_repaired = was_edited and failure.at - self.last_failure_at >= _EDIT_IS_REPAIR_AFTER
-        return was_repaired or self.is_of_own_events or not self._has_failed_since_resume
+        ends = (self.last_success_at, self.resumed_at, self.rests_until)
+        return all(at is None or at < start for at in ends)
 
     @property
     def _has_failed_since_resume(self) -> bool:
@@ -389,6 +418,13 @@ class Incident:
     def _add_successes(self, successes: AttemptOutcome, *, has_expression: bool) -> None:
         """Count successes, and end the failure streak unless they predate it."""
         self._add_to_minute_counts(successes.at, delivered=successes.attempts)
+        # After a shorter gap, what failed twice in it is due within two minutes anyway.
+        gap_start = max(self.began_at, self.last_success_at or self.began_at)
+        if self.streak and successes.at - gap_start >= DOWN_AFTER:
+            self.ended_gaps.append((gap_start, successes.at))
+        # An earlier success is not a probe's, but that of a request from before the rest.
+        if self.rests_since and successes.at >= self.rests_since + PROBE_INTERVAL:
+            self._end_rest(successes.at)
         self.last_success_at = max(successes.at, self.last_success_at or successes.at)
         if self.cause in FILTER_OR_TRANSFORM_ERRORS and has_expression:
             # A filter or transform fails before any request, so an older delivery's request can
@@ -465,7 +501,7 @@ class Incident:
 
     def is_unrelated_to_new_failure(self, failure: AttemptOutcome) -> bool:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
-        if self.opened_at or self.streak:
+        if self.opened_at or self.streak or self.is_resting(failure.at):
             return False
         is_old = failure.at - self.began_at > FAILURE_RATE_WINDOW
         return is_old or not (self.dead or self._exceeds_healthy_failure_rate)
@@ -499,7 +535,15 @@ class Incident:
                 )
             self.paused_at = None
             self.pause_cause = None
+        if endpoint.resumed_at and endpoint.resumed_at != self.resumed_at:
+            self._end_rest(endpoint.resumed_at)
         self.resumed_at = endpoint.resumed_at
+
+    def record_edit(self, endpoint: SubscriptionSnapshot) -> None:
+        """Note an edit of the subscription, which may have corrected its URL or a credential."""
+        if endpoint.edited_at and endpoint.edited_at > (self.edited_at or self.began_at):
+            self.may_be_repaired = endpoint.state == SubscriptionState.ACTIVE
+        self.edited_at = endpoint.edited_at
 
     def record_stop(self, endpoint: SubscriptionSnapshot, now: datetime) -> None:
         """Record that the subscription was paused, turned off or removed."""
@@ -544,6 +588,8 @@ class Incident:
             or not self._fails_enough_to_open
         ):
             self._mark_recovered(self.succeeding_since or now)
+        if self.is_resting(now):  # closing the record would end the rest
+            return
         if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
             self._close(self.recovered_at + RELAPSE_WINDOW, IncidentEnd.RECOVERED)
         elif not (self.opened_at or self.streak or self.failed):
@@ -565,9 +611,8 @@ class Incident:
         self.settled_at = (self.settled_at or now) if is_settled else None
         self.health = self._subscription_health
 
-    def update_derived_columns(self, now: datetime) -> None:
-        """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
-        self.health = self._subscription_health
+    def update_pause_time(self) -> None:
+        """Recompute ``pauses_at``, keeping the days that have not counted."""
         is_failing = self.is_open and self.failing_since and self._has_failed_since_resume
         if is_failing and not (self.paused_at or self.is_of_own_events):
             restart = self.pauses_at and self.pauses_at - AUTO_PAUSE_AFTER
@@ -575,6 +620,11 @@ class Incident:
             self.pauses_at = max(filter(None, (*starts, restart))) + AUTO_PAUSE_AFTER
         else:
             self.pauses_at = None
+
+    def update_derived_columns(self, now: datetime) -> None:
+        """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
+        self.health = self._subscription_health
+        self.update_pause_time()
         self.review_at = (
             None if self.closed_at else min(self._times_to_reevaluate(now), default=None)
         )
@@ -590,7 +640,11 @@ class Incident:
                 or self._mostly_fails
                 or (has_expression_error and self.streak > 0)
             )
-            return HealthStatus.FAILING if is_stopped else HealthStatus.DEGRADED
+            return (
+                HealthStatus.FAILING
+                if is_stopped and not self.is_excused
+                else HealthStatus.DEGRADED
+            )
         # After a filter or transform fails, the subscription stays degraded until its dead letters
         # are replayed or discarded.
         if has_expression_error and self.opened_at:
@@ -621,7 +675,9 @@ class Incident:
             yield datetime.fromtimestamp(self.minutes[0].at, UTC) + FAILURE_RATE_WINDOW + _MINUTE
         if self._may_recover:
             yield self.last_failure_at + RECOVERED_AFTER_NO_FAILURE_FOR
-        if self.recovered_at:
+        if self.rests_until and self.is_resting(now):
+            yield self.rests_until
+        elif self.recovered_at:
             yield self.recovered_at + RELAPSE_WINDOW
         # An automatic pause is due. Evaluate the incident again at once, because the pause is
         # skipped while the subscription's row is locked.
@@ -652,6 +708,7 @@ def apply_attempt_outcomes(
         current.end_for_good(now, IncidentEnd.REASSIGNED)
     elif current:
         current.record_resume(endpoint)
+        current.record_edit(endpoint)
     for _, group in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
         outcomes_of_second = list(group)
         if record := _latest_incident_unless_closed(records, outcomes_of_second[0].at):
@@ -666,6 +723,7 @@ def apply_attempt_outcomes(
                 record.add_attempt_outcome(outcome, endpoint)
         if record:
             record.open_if_failing_enough(outcomes_of_second[-1].at)
+            record.update_pause_time()
     _apply_stop_and_time(records, endpoint, now)
     return records
 
@@ -706,6 +764,7 @@ def _start_record_at_failure(
         status=failure.status,
         began_at=failure.at,
         resumed_at=endpoint.resumed_at,
+        edited_at=endpoint.edited_at,
         first_failure_id=delivery_id,
         first_failure_seq=failure.seq,
         last_failure_id=delivery_id,

@@ -24,7 +24,12 @@ from fencepost.health.incidents import (
 )
 from fencepost.health.messages import MailSendingStatus
 from fencepost.models import AuditEntry, Replay, Subscription
-from fencepost.text import capitalize_first, format_count_with_noun, format_duration
+from fencepost.text import (
+    capitalize_first,
+    format_count_with_noun,
+    format_duration,
+    format_utc_minute,
+)
 
 EDIT_LOOKBACK_PERIOD: Final = timedelta(hours=25)
 """An incident's timeline shows edits from this long before it began.
@@ -89,13 +94,24 @@ class IncidentReport:
     is_tenant_paused: bool
     newer_id: UUID | None = None
     is_down: bool = False
+    next_request_at: datetime | None = None
 
     @property
     def waiting_in_words(self) -> str:
-        """Sentences on what its events wait for, besides a pause or their retries."""
-        sentences = [DOWN_NOTE] if self.is_down else []
+        """Sentences on what its events wait for, besides a pause."""
+        incident = self.incident
+        sentences = [DOWN_NOTE] if self.is_down and not incident.is_excused else []
+        if self.is_down and incident.rests_until and incident.down_since == incident.rests_since:
+            sentences = [
+                f"It has asked us to wait until {format_utc_minute(incident.rests_until)}."
+            ]
         if clause := self.account.on_hold_in_words:
             sentences.append(f"{clause.capitalize()}, which uses no attempts.")
+        elif self.next_request_at and self.account.waiting:
+            request = "probe" if self.is_down else "attempt"
+            sentences.append(
+                f"The next {request} is due at {format_utc_minute(self.next_request_at)}."
+            )
         if self.account.is_fan_out_behind:
             sentences.append("Events that are not queued yet are not counted.")
         return " ".join(sentences)
@@ -182,7 +198,7 @@ def _describe_trouble(report: IncidentReport) -> str:
     if report.is_endpoint_answering:
         suffix = ", and nothing is missing" if report.account.have_all_arrived else ""
         return f"is answering again{suffix}"
-    return "is failing"
+    return "failed during a problem on our side" if report.incident.is_excused else "is failing"
 
 
 def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: bool) -> str:

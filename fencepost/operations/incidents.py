@@ -100,6 +100,7 @@ def read_incident_report(
     account = read_account(ctx, incident, sub, until, is_thorough=is_thorough)
     conn = ctx.conn
     tenant = incident.tenant
+    is_down, next_request_at = incidents.read_next_request(conn, incident)
     return IncidentReport(
         incident=incident,
         subscription=sub,
@@ -116,7 +117,8 @@ def read_incident_report(
         replays=get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident)),
         is_tenant_paused=is_tenant_paused(conn, sub.tenant),
         newer_id=incidents.find_newer_open_incident(conn, incident),
-        is_down=incidents.is_down(conn, id_),
+        is_down=is_down,
+        next_request_at=next_request_at,
     )
 
 

@@ -30,7 +30,8 @@ class Incident(TypedDict):
     began_at: Annotated[Moment, Meta(description="its first failure")]
     told_at: Annotated[Moment | None, Meta(description="when its first notice was published")]
     pauses_at: Annotated[
-        Moment | None, Meta(description="from when a failure pauses the subscription")
+        Moment | None,
+        Meta(description="from when a failure pauses the subscription; idle days move it"),
     ]
     pause_cause: Annotated[
         str | None, Meta(description="while it is paused: gone, failing or manual")

@@ -115,17 +115,23 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
                   (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
+-- name: is_excused
+-- Incident.is_excused, in SQL.
+((i.excused_at >= i.last_failure_at) IS TRUE)
+
 -- name: has_lasted_enough_to_report
--- Whether incident i of subscription s has lasted long enough to report.
+-- Whether incident i of subscription s has lasted long enough to report. Withdrawn failures do not count.
 -- Paused subscriptions and tenants are excluded, because the pause is reported instead.
 i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
-AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
+AND coalesce(i.recovered_at, (SELECT fencepost_now()))
+    >= CASE WHEN i.excused_at >= coalesce(i.last_success_at, '-infinity') THEN i.failing_since
+            ELSE i.began_at END + %(tell_after)s
 AND {is_active} AND NOT {has_paused_tenant}
 
 -- name: is_still_failing
 -- After a resume, or the removal of its failing expression, a subscription counts as failing only once it fails again.
 -- The same applies if a hold or a local error has prevented attempts since its last failure.
-i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
+i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity') AND NOT {is_excused}
 AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL
          WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 AND (SELECT true FROM webhook_releases r

@@ -615,7 +615,7 @@ def test_quiet_days_after_a_resume_do_not_count_toward_a_pause(api, records, sub
     api.post(f"/subscriptions/{sub}/resume")
     review(records, 6 * DAY)
     assert new_mail() == []
-    for day, state in ((6.1, "active"), (11, "active"), (11.2, "paused")):
+    for day, state in (*((day, "active") for day in (6.1, 7, 8, 9, 10, 11)), (11.2, "paused")):
         pass_time(records.conn, day * DAY)
         records.send(records.deliveries(sub)[0], 503)
         track(records.conn)

@@ -57,6 +57,11 @@ SELECT a.created_at, a.state = 'DELIVERED' FROM webhook_delivery_attempts a
 """
 
 
+def days_with_requests(times):
+    gaps = (min(after - before, timedelta(days=1)) for before, after in pairwise(times))
+    return sum(gaps, timedelta())
+
+
 class CrashError(Exception):
     """The worker dies before its commit."""
 
@@ -228,12 +233,13 @@ class World:
             assert not last.is_open, "a success on any worker ends the incident"
 
         if is_paused and reason.startswith("failing"):
-            assert streak[-1] - streak[0] >= AUTO_PAUSE_AFTER
+            assert days_with_requests(streak) >= AUTO_PAUSE_AFTER
             assert self.now - (resumed_at or streak[0]) >= AUTO_PAUSE_AFTER
         if not is_paused and last and last.is_open and streak:
             since_resume = [at for at in streak if at >= (resumed_at or at)]
             began = max(min(since_resume, default=self.now), last.opened_at)
-            assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures cause a pause"
+            failed_for = days_with_requests([max(at, began) for at in streak])
+            assert failed_for < AUTO_PAUSE_AFTER, "five days of failures cause a pause"
             if since_resume and self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
                 assert last.told_at, "a notice is sent after ten minutes"
 

@@ -102,10 +102,11 @@ def test_only_a_failure_after_five_days_without_a_success_pauses():
     def is_due(outcomes):
         return play(outcomes, 7 * DAY)[-1].auto_pause_reason_if_due is not None
 
-    assert is_due(failures(0, 60, 5 * DAY + 60))
-    assert not is_due(failures(0, 60, 5 * DAY + 59))
+    daily = range(60, 5 * DAY, DAY)
+    assert is_due(failures(0, *daily, 5 * DAY + 60))
+    assert not is_due(failures(0, *daily, 5 * DAY + 59))
     assert not is_due(failures(0, 6 * DAY))  # no notice has been sent yet
-    assert not is_due(failures(0, 60, 6 * DAY) + successes(DAY))
+    assert not is_due(failures(0, *daily, 5 * DAY + 60) + successes(DAY))
 
 
 def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
@@ -142,11 +143,12 @@ def test_turning_off_ends_an_incident_without_settling_it():
     assert (incident.stage, incident.ended_by, incident.settled_at) == ("paused", "off", None)
 
 
-def test_edit_restarts_the_five_days_before_an_automatic_pause():
-    (incident,) = play(
-        failures(0, 60, 6 * DAY), 6 * DAY, SubscriptionSnapshot(SUB, edited_at=at(99))
-    )
-    assert (incident.pauses_at, incident.auto_pause_reason_if_due) == (at(11 * DAY), None)
+@pytest.mark.parametrize("first_batch", [1, 2, 3])
+def test_days_without_a_request_do_not_count_toward_a_pause(first_batch):
+    times = (0, 60, 6 * DAY)
+    (incident,) = play(failures(*times[:first_batch]), times[first_batch - 1])
+    play(failures(*times[first_batch:]), 6 * DAY, current=incident)
+    assert (incident.pauses_at, incident.auto_pause_reason_if_due) == (at(10 * DAY), None)
 
 
 def test_rejected_notices_do_not_count_toward_a_pause():

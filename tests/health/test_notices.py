@@ -107,7 +107,7 @@ def test_each_pause_causes_one_notice_unless_the_customer_paused(db, sub):
         pause_subscription(db, sub, actor="guest", cause=ChangeCause.CUSTOMER)
     assert due(db) == []
     act(db, resume_subscription, sub)
-    for seconds in (0, 100, 6 * 24 * HOUR):
+    for seconds in (0, 100, *(day * 24 * HOUR for day in range(1, 7))):
         fail_at(db, sub, seconds)
     assert [due(db), due(db)] == [[("paused", "failing")], []]
 

@@ -28,7 +28,12 @@ def fail_at(records, sub, seconds):
     return records.value("SELECT paused_reason FROM webhook_subscriptions")
 
 
+def fail_daily(records, sub, days):
+    return [fail_at(records, sub, day * DAY) for day in days]
+
+
 def test_the_first_failure_after_five_days_pauses_once(records, sub):
+    fail_daily(records, sub, range(1, 5))
     assert fail_at(records, sub, 5 * DAY - 60) is None
     assert fail_at(records, sub, 5 * DAY + 60).startswith("failing without one success since ")
     track(records.conn)
@@ -37,15 +42,16 @@ def test_the_first_failure_after_five_days_pauses_once(records, sub):
 
 
 def test_success_on_any_worker_restarts_the_five_days(records, sub):
-    pass_time(records.conn, 4 * DAY)
+    fail_daily(records, sub, range(1, 5))
     records.send(records.deliveries(sub)[0], 200, "worker-b")
-    assert fail_at(records, sub, 6 * DAY) is None
+    assert fail_daily(records, sub, [5, 6]) == [None, None]
 
 
 @pytest.mark.parametrize("acts", [[pause_subscription], [pause_subscription, resume_subscription]])
 def test_concurrent_operator_pause_or_resume_overrides_the_automatic_pause(
     records, sub, monkeypatch, acts
 ):
+    fail_daily(records, sub, [1, 2, 3, 4, 4.5])
     follow, left = incidents.apply_attempt_outcomes, list(acts)
 
     def after_the_operator(*args, **options):

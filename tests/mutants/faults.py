@@ -656,7 +656,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a recovery overrides Retry-After",
-        "fencepost/store/sending/deferrals.sql",
+        "fencepost/store/sending/early_retries.sql",
         "(a.detail -> 'retry_after_ms')::bigint",
         "0",
         ("tests/worker/outages/test_down_endpoints.py",),

@@ -27,6 +27,7 @@ _BULK: Final = (
 )
 _TESTS_BY_SQL_FILE: Final = {
     "deferrals.sql": ("tests/worker/outages/test_held_deliveries.py",),
+    "early_retries.sql": ("tests/worker/outages/test_good_news.py",),
     "leases.sql": (
         LEASES,
         INTERLEAVINGS,

@@ -8,7 +8,10 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 from uuid import UUID
 
+from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
+from fencepost.producer import Producer
+from fencepost.store.publishing.publish import publish_test_event
 from support.factories import subscribe
 
 OK = AttemptResult(200)
@@ -52,6 +55,12 @@ class Receivers:
         )  # fmt: skip
         self.simulation.witness.payloads |= dict.fromkeys(ids, b"{}")
         return ids
+
+    def send_test(self, sub):
+        self.simulation.wait(0.001)
+        producer = Producer(Keyring.parse(",".join(self.simulation.keys)), "public", "a")
+        with (people := self.simulation.people).transaction():
+            return publish_test_event(people, sub, producer=producer, actor="dana")
 
     def hold(self, *types):
         self.simulation.root.execute(

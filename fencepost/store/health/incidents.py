@@ -12,6 +12,7 @@ from psycopg import Connection, sql
 from psycopg.rows import kwargs_row
 
 from fencepost.deliveries.pagination import KeysetPosition, Page
+from fencepost.deliveries.probes import PROBE_INTERVAL
 from fencepost.errors import NotFoundError
 from fencepost.health.incidents import Incident, IncidentHistoryStep, MinuteOutcomeCounts
 from fencepost.health.story import TrailFailure
@@ -20,7 +21,7 @@ from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 
-INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
+INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.init)
 _SQL = load_named_statements(
     "health/incidents.sql", columns=", ".join(f'"{name}"' for name in INCIDENT_COLUMN_NAMES)
 )
@@ -117,9 +118,10 @@ def find_newer_open_incident(conn: Connection[Any], incident: Incident) -> UUID 
     return fetch_value(conn, _SQL.find_newer_open_incident, params)
 
 
-def is_down(conn: Connection[Any], id_: UUID) -> bool:
-    """Return whether this incident's endpoint only gets probes."""
-    return bool(fetch_value(conn, _SQL.is_endpoint_down, {"id": id_}))
+def read_next_request(conn: Connection[Any], incident: Incident) -> tuple[bool, datetime | None]:
+    """Return whether this incident's endpoint is down, and when its next request is due."""
+    params = {"id": incident.id, "sub": incident.subscription_id, "interval": PROBE_INTERVAL}
+    return conn.execute(_SQL.read_next_request, params).fetchone() or (False, None)
 
 
 def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> TrailFailure | None:

@@ -49,8 +49,28 @@ SELECT i.id FROM webhook_incidents i
    AND i.recovered_at IS NULL AND i.settled_at IS NULL
  ORDER BY i.id DESC LIMIT 1
 
--- name: is_endpoint_down
-SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = %(id)s
+-- name: read_next_request
+-- Whether the incident's endpoint is down, and when its next request is due.
+SELECT e.incident_id IS NOT NULL,
+       (SELECT min(greatest(n.at, fencepost_now()))
+          FROM (SELECT d.next_attempt_at
+                  FROM (VALUES (0), (1), (2)) AS l(lane)
+                 CROSS JOIN LATERAL (
+                       SELECT d.next_attempt_at FROM webhook_deliveries d
+                        WHERE {is_waiting} AND d.subscription_id = s.id AND d.lane = l.lane AND NOT s.ordered
+                        ORDER BY d.next_attempt_at LIMIT 1) d
+                UNION ALL
+                (SELECT d.next_attempt_at FROM webhook_deliveries d
+                  WHERE d.subscription_id = s.id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
+                  ORDER BY d.position, d.id LIMIT 1)
+                UNION ALL
+                (SELECT greatest(d.deferred_from, e.probed_at + %(interval)s) FROM webhook_deliveries d
+                  WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = s.id
+                  ORDER BY d.event_type COLLATE "C" LIMIT 1000)) AS n(at)
+         WHERE {is_active} AND NOT {has_paused_tenant})
+  FROM webhook_subscriptions s
+  LEFT JOIN webhook_down_endpoints e ON e.incident_id = %(id)s
+ WHERE s.id = %(sub)s
 
 -- name: read_failed_attempt
 SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status,

@@ -53,9 +53,8 @@ due AS MATERIALIZED (
     SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
-     WHERE i.pauses_at - %(remind_before)s <= (SELECT fencepost_now())
-       AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s
-       AND i.last_failure_at >= s.updated_at           -- an edit may have repaired it
+     WHERE i.pauses_at - %(remind_before)s <= i.last_failure_at
+       AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s AND i.last_failure_at < i.pauses_at
        AND i.told_at IS NOT NULL AND {has_lasted_enough_to_report} AND {is_still_failing}
        AND (i.tenant IS NULL OR {is_tracked_by_this_node})
      LIMIT %(limit)s

@@ -13,8 +13,10 @@ from psycopg import Connection
 from fencepost.health import routes
 from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName, TriedEndpoint
 from fencepost.models import ErrorClass
-from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.health.excuses import withdraw_failures
+from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
+from fencepost.store.sending.early_retries import retry_current_failures
 
 _SQL = load_named_statements("health/routes.sql")
 
@@ -72,9 +74,10 @@ def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
         if route.is_to_blame(failing, [TriedEndpoint(*row) for row in rows], now):
             route.failing_since = min(each.at for each in failing)
     if route.failing_since and failing:
-        subs = encode_uuid_array(each.subscription_id for each in failing)
+        subs = [each.subscription_id for each in failing]
         conn.execute(_SQL.refund_attempts, {"subs": subs})
-        conn.execute(_SQL.remove_local_failures_from_incidents, {"subs": subs})
+        retry_current_failures(conn, subs)
+        withdraw_failures(conn, subs)
 
 
 def _list_unanswered(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:

@@ -81,33 +81,6 @@ UPDATE webhook_deliveries d
   FROM used u
  WHERE d.ctid = u.place
 
--- name: remove_local_failures_from_incidents
--- Delete these endpoints' incidents, because the failures were on our side.
--- An incident that was already announced, or had opened earlier, is kept without these failures.
-WITH deleted AS (
-    DELETE FROM webhook_incidents i
-     WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
-       AND i.told_at IS NULL AND (i.opened_at < i.failing_since) IS NOT TRUE
-    RETURNING i.id
-),
-relapses AS (
-    DELETE FROM webhook_incident_steps s USING webhook_incidents i
-     WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
-       AND s.incident_id = i.id AND s.kind = 'relapsed' AND s.at >= i.failing_since
-)
-UPDATE webhook_incidents i
-   SET failing_since = NULL, streak = 0, outage_since = NULL, down_since = NULL,
-       pauses_at = NULL, review_at = fencepost_now(),
-       minutes = '[]', failed = 0, delivered = 0, dead = 0,
-       -- A before_streak from before the last success is out of date.
-       (cause, status, last_failure_id, last_failure_seq, last_failure_at, succeeding_since, recovered_at, relapses) = (
-           SELECT b.cause, b.status, b.last_failure_id, b.last_failure_seq, b.last_failure_at, b.succeeding_since,
-                  b.recovered_at, b.relapses
-             FROM jsonb_populate_record(
-                      i, CASE WHEN (i.before_streak ->> 'last_success_at')::timestamptz = i.last_success_at
-                              THEN i.before_streak ELSE '{}' END) b)
- WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND i.id NOT IN (SELECT id FROM deleted)
-
 -- name: write_routes
 INSERT INTO webhook_routes SELECT * FROM jsonb_populate_recordset(NULL::webhook_routes, %(rows)s)
     ON CONFLICT (name) DO UPDATE

@@ -34,7 +34,7 @@ from fencepost.health.incidents import (
 )
 from fencepost.ids import uuid7
 from fencepost.store.configuration.subscriptions import with_automatic_stop
-from fencepost.store.health import account_conditions, accounts, routes
+from fencepost.store.health import account_conditions, accounts, excuses, routes
 from fencepost.store.health.incidents import (
     INCIDENT_COLUMN_NAMES,
     fetch_incidents_by_query,
@@ -48,7 +48,7 @@ from fencepost.store.queries import (
     load_named_statements,
 )
 from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_value, read_database_time
-from fencepost.store.sending import deferrals
+from fencepost.store.sending import early_retries
 from fencepost.subscriptions.states import ChangeCause
 
 TRAIL_ROWS_PER_BATCH = 50_000
@@ -159,17 +159,16 @@ def update_incidents(
         for id_ in fetch_column(conn, _SQL.list_subscriptions_to_review, {"now": now}):
             outcomes.setdefault(id_, [])
     as_of = now if is_caught_up else None
-    if not outcomes:
-        routes.update_routes(conn, params, as_of)
-        return IncidentUpdateResult(is_caught_up)
-    records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
-    _save_incidents(conn, records)
-    if back := [each.subscription_id for each in records if each.is_back_after_pause]:
-        deferrals.wake_after_pause(conn, back)
-    _add_discard_steps(conn, discards)
-    if resent:
-        conn.execute(_SQL.add_resent_steps, {"ids": encode_uuid_array(resent)})
-    _settle_incidents(conn, outcomes, now)
+    records = []
+    if outcomes:
+        records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
+        _save_incidents(conn, records)
+        early_retries.follow_good_news(conn, records)
+        _add_discard_steps(conn, discards)
+        if resent:
+            conn.execute(_SQL.add_resent_steps, {"ids": encode_uuid_array(resent)})
+        _settle_incidents(conn, outcomes, now)
+    excuses.excuse_wrong_events(conn, [each.subscription_id for each in discards])
     routes.update_routes(conn, params, as_of)
     paused = _pause_failing_subscriptions(conn, records, worker_id) if is_caught_up else ()
     steps = [step for record in records for step in record.steps]

@@ -59,7 +59,9 @@ failures AS MATERIALIZED (
              ORDER BY p.delivery_id DESC, p.seq DESC LIMIT 1) IS DISTINCT FROM 'FAILED' AS is_first,
            (SELECT p.created_at FROM webhook_delivery_attempts p
              WHERE p.delivery_id = e.delivery_id AND p.state = 'ATTEMPTED'
-             ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since
+             ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since,
+           (SELECT (e.detail -> 'retry_after_ms')::bigint * interval '1 millisecond' FROM webhook_subscriptions s
+             WHERE e.status = 429 AND s.id = d.subscription_id AND s.retry_preset = 'three-days') AS rest
       FROM ends e
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.event_type FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
@@ -81,6 +83,7 @@ watched AS MATERIALIZED (
 ),
 others AS MATERIALIZED (
     SELECT d.subscription_id, d.event_id, d.lane, e.delivery_id, e.at, e.state = 'DELIVERED' AS is_success,
+           fencepost_is_test(d.event_type) AS is_test,
            -- A discard by a filter has no actor.
            CASE WHEN NOT e.detail ? 'condition' THEN e.detail ->> 'operator' END AS actor,
            CASE WHEN e.detail ? 'operator'
@@ -89,11 +92,12 @@ others AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.event_id, d.event_type, d.lane FROM webhook_deliveries d
             WHERE d.id = e.delivery_id OFFSET 0) d
-     WHERE e.state <> 'FAILED' AND NOT fencepost_is_test(d.event_type) AND EXISTS (SELECT FROM watched)
+     WHERE e.state <> 'FAILED' AND (e.state = 'DELIVERED' OR NOT fencepost_is_test(d.event_type))
+       AND EXISTS (SELECT FROM watched)
 )
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status,
        f.seq, f.is_dead, f.is_own, f.is_rejected, f.is_first,
-       f.tried_since, NULL, false, 0::bigint, NULL
+       f.tried_since, f.rest, false, NULL, false, 0::bigint, NULL
   FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
@@ -103,10 +107,10 @@ SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression
               AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
-       NULL, NULL, 0, false, false, false, false, NULL, o.actor, o.is_erased, count(o.actor),
-       array_agg(o.delivery_id) FILTER (WHERE o.is_success AND o.lane = 1)
+       NULL, NULL, 0, false, false, false, false, NULL, NULL, o.is_test, o.actor, o.is_erased, count(o.actor),
+       array_agg(o.delivery_id) FILTER (WHERE o.is_success AND o.lane = 1 AND NOT o.is_test)
   FROM others o JOIN watched w ON w.id = o.subscription_id
- GROUP BY o.subscription_id, o.is_success, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')
+ GROUP BY o.subscription_id, o.is_success, o.is_test, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')
 
 -- name: reset_planner_settings
 SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergejoin, enable_sort}'::text[]) AS name
@@ -136,6 +140,7 @@ SELECT i.subscription_id
    AND (i.review_at <= %(now)s
         OR {subscription_stopped_at} IS DISTINCT FROM i.paused_at
         OR greatest(s.resumed_at, n.resumed_at) IS DISTINCT FROM i.resumed_at
+        OR s.updated_at IS DISTINCT FROM i.edited_at
         OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant)
 UNION
 SELECT i.subscription_id FROM webhook_incidents i
@@ -150,10 +155,7 @@ coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at E
 -- A subscription without a single tenant has separate incidents on every node.
 SELECT s.id, nullif(s.tenant, '*') AS tenant, {subscription_state}, s.stop_cause,
        {subscription_stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at,
-       greatest((SELECT max(h.released_at) FROM webhook_sending_holds h),
-                (SELECT r.noted_at FROM webhook_releases r
-                  WHERE r.subscription_id = s.id AND r.reason = 'local_error')) AS blocked_until
+       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true

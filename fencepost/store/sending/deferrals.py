@@ -28,12 +28,16 @@ DELIVERIES_PER_BATCH = 1000
 
 
 class DownEndpoint(NamedTuple):
-    """An endpoint whose probe is due. It is new if it has only just gone down."""
+    """An endpoint whose probe is due. It is new if it has only just gone down.
+
+    It is early if its rest has only just begun: its backlog is then deferred, without a probe.
+    """
 
     subscription_id: UUID
     incident_id: UUID
     is_new: bool
     history: Sequence[Sequence[Any]]
+    is_early: bool | None
 
 
 def defer_retries(conn: Connection[Any], subscription_by_delivery: Mapping[UUID, UUID]) -> None:
@@ -43,12 +47,6 @@ def defer_retries(conn: Connection[Any], subscription_by_delivery: Mapping[UUID,
         "subs": encode_uuid_array(subscription_by_delivery.values()),
     }
     _review(conn, _list_ids(conn, _SQL.list_deliveries_of_down_endpoints, params))
-
-
-def wake_after_pause(conn: Connection[Any], subs: Collection[UUID]) -> None:
-    """Bring forward the retries of endpoints that were paused while down, and have recovered."""
-    params = {"subs": encode_uuid_array(subs), "longest_delay": MAX_RETRY_AFTER}
-    _review(conn, _list_ids(conn, _SQL.list_retries_to_wake_after_pause, params))
 
 
 def defer_on_hold(conn: Connection[Any], subs: Collection[UUID]) -> int:
@@ -61,6 +59,11 @@ def defer_on_hold(conn: Connection[Any], subs: Collection[UUID]) -> int:
 def review_outdated(conn: Connection[Any]) -> int:
     """End or change a batch of the deferrals whose reason no longer holds. Return how many."""
     return _review(conn, _list_ids(conn, _SQL.list_outdated_deferrals, {"nil": UUID(int=0)}))
+
+
+def list_new_rests(conn: Connection[Any]) -> list[tuple[UUID, float]]:
+    """Return the endpoints that have just begun to rest, and for how many seconds none is sent."""
+    return conn.execute(_SQL.list_new_rests, {"interval": PROBE_INTERVAL}).fetchall()
 
 
 def count_down(conn: Connection[Any]) -> int:
@@ -91,9 +94,9 @@ def defer_backlogs(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> 
 
 def start_probes(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> None:
     """End the deferral of one due delivery of each of these endpoints."""
-    params = {"subs": encode_uuid_array(each.subscription_id for each in endpoints)}
+    subs = encode_uuid_array(each.subscription_id for each in endpoints if not each.is_early)
     groups = defaultdict(list)
-    for sub, event_type, is_tried in conn.execute(_SQL.list_probe_groups, params):
+    for sub, event_type, is_tried in conn.execute(_SQL.list_probe_groups, {"subs": subs}):
         groups[sub].append(ProbeGroup(event_type, is_tried))
     histories = {
         each.subscription_id: [ProbeGroup(*group) for group in each.history] for each in endpoints

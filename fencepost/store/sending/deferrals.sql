@@ -13,8 +13,7 @@ locked AS MATERIALIZED (
       FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS i(id, n)
      CROSS JOIN t
      CROSS JOIN LATERAL (
-           SELECT d.ctid AS place, d.id, d.seq, d.subscription_id, d.event_type,
-                  d.lane, d.next_attempt_at, d.updated_at,
+           SELECT d.ctid AS place, d.subscription_id, d.event_type, d.lane, d.next_attempt_at,
                   CASE WHEN {is_deferred} THEN d.deferred_for END AS was,
                   CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS due_at,
                   coalesce(d.first_attempt_at, CASE WHEN d.next_attempt_at = d.deferred_until THEN d.first_due_at END,
@@ -25,16 +24,14 @@ locked AS MATERIALIZED (
               FOR NO KEY UPDATE OF d SKIP LOCKED) l
 ),
 timed AS MATERIALIZED (
-    SELECT l.*, w.wakes_at,
-           CASE WHEN w.wakes_at IS NOT NULL THEN w.wakes_at
-                WHEN l.was = 'endpoint'
+    SELECT l.*,
+           CASE WHEN l.was = 'endpoint'
                 THEN greatest(l.due_at, least(l.now, l.next_attempt_at, ({clock_stopped_at_query})))
                 ELSE l.due_at END AS counted_to
       FROM locked l
-      LEFT JOIN LATERAL ({early_retry_time_query}) w ON w.wakes_at < l.due_at
 ),
 decided AS MATERIALIZED (
-    SELECT l.place, l.was, l.wakes_at, l.now, r.reason, v.*,
+    SELECT l.place, l.was, r.reason, v.*,
            CASE r.reason WHEN 'endpoint' THEN v.start_at ELSE v.due_at END + fencepost_deferral_limit(r.reason) AS until
       FROM timed l
       -- A down endpoint does not defer a probe, a suspect, or a delivery whose retry window has ended.
@@ -47,35 +44,16 @@ decided AS MATERIALIZED (
      CROSS JOIN greatest(l.counted_to, l.now - (cardinality(%(ids)s::uuid[]) - l.n) * interval '1 microsecond')
            AS c(due_at)
      CROSS JOIN LATERAL (SELECT c.due_at, l.start_at + (c.due_at - l.counted_to) AS start_at) v
-     WHERE r.reason IS DISTINCT FROM l.was OR l.wakes_at IS NOT NULL
+     WHERE r.reason IS DISTINCT FROM l.was
      LIMIT (SELECT NULL::int)
-),
-moved AS (
-    UPDATE webhook_deliveries d
-       SET next_attempt_at = coalesce(c.until, c.due_at), deferred_until = coalesce(c.until, c.due_at),
-           deferred_for = coalesce(c.reason, c.was, 'endpoint'),
-           deferred_from = CASE WHEN c.reason IS NOT NULL THEN c.due_at END,
-           first_due_at = c.start_at, first_attempt_at = CASE WHEN d.first_attempt_at IS NOT NULL THEN c.start_at END,
-           -- A retry that is brought forward uses no attempt, so attempts never run out before the retry window ends.
-           budget_start = least(d.attempt_count, d.budget_start + num_nonnulls(c.wakes_at)),
-           seq = d.seq + 2 * num_nonnulls(c.wakes_at),
-           updated_at = CASE WHEN c.wakes_at IS NULL THEN d.updated_at ELSE c.now END
-      FROM decided c
-     WHERE d.ctid = c.place
-    RETURNING d.id, d.seq, d.fencing_token, c.wakes_at, c.now
-),
-trail AS (
-    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail, fencing_token, created_at)
-    SELECT m.id, r.*, m.fencing_token, m.now
-      FROM moved m
-     CROSS JOIN LATERAL (
-           VALUES (m.seq - 1, 'REPLAYED', jsonb_build_object('operator', 'a worker', 'reason', 'the endpoint is back')),
-                  (m.seq, 'RETRIED',
-                   jsonb_build_object('delay_ms', round(extract(epoch FROM m.wakes_at - m.now) * 1000),
-                                      'due_at', m.wakes_at, 'reason', 'endpoint_back'))) r
-     WHERE m.wakes_at IS NOT NULL
 )
-SELECT id FROM moved
+UPDATE webhook_deliveries d
+   SET next_attempt_at = coalesce(c.until, c.due_at), deferred_until = coalesce(c.until, c.due_at),
+       deferred_for = coalesce(c.reason, c.was), deferred_from = CASE WHEN c.reason IS NOT NULL THEN c.due_at END,
+       first_due_at = c.start_at, first_attempt_at = CASE WHEN d.first_attempt_at IS NOT NULL THEN c.start_at END
+  FROM decided c
+ WHERE d.ctid = c.place
+RETURNING d.id
 
 -- name: clock_stopped_at_query
 -- When a pause, a hold or a failure on our side stopped the clock of delivery l's retry window, or NULL.
@@ -87,40 +65,9 @@ SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
                WHERE h.released_at IS NULL AND fencepost_is_held(l.event_type, fencepost_patterns(h.event_types))))
   FROM webhook_subscriptions s WHERE s.id = l.subscription_id
 
--- name: early_retry_time_query
--- When the retry l may be sent, now that its endpoint has recovered.
--- A delivery keeps its schedule if it had already been failing for three times the outage's length,
--- because its failures have another cause.
--- It also keeps its schedule if its Retry-After was not recorded, as in attempts that 0.5.0 stored.
-SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * interval '1 millisecond') AS wakes_at
-  FROM webhook_delivery_attempts a
- WHERE l.reason IS NULL AND l.due_at > l.now
-   AND a.delivery_id = l.id AND a.seq = l.seq - 1 AND a.state = 'FAILED' AND a.http_status_code IS DISTINCT FROM 429
-   AND (a.detail ? 'retry_after_ms'
-        OR (SELECT r.detail ->> 'reason' FROM webhook_delivery_attempts r
-             WHERE r.delivery_id = l.id AND r.seq = l.seq) IS DISTINCT FROM 'retry_after')
-   AND (SELECT i.last_success_at >= l.updated_at AND i.down_since - l.start_at <= 3 * (l.now - i.down_since)
-          FROM webhook_incidents i WHERE i.subscription_id = l.subscription_id AND i.down_since IS NOT NULL
-           AND i.began_at <= l.updated_at AND (i.closed_at < l.updated_at) IS NOT TRUE
-         ORDER BY i.id DESC LIMIT 1)
-   AND (SELECT s.retry_preset = 'three-days' FROM webhook_subscriptions s WHERE s.id = l.subscription_id)
-OFFSET 0
-
 -- name: list_deliveries_of_down_endpoints
 SELECT i.id FROM unnest(%(ids)s::uuid[], %(subs)s::uuid[]) AS i(id, sub)
  WHERE (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.sub)
-
--- name: list_retries_to_wake_after_pause
--- These endpoints' retries whose deferral was ended by a pause, and that are not due yet.
-SELECT d.id
-  FROM unnest(%(subs)s::uuid[]) AS s(id)
- CROSS JOIN (VALUES (0), (1)) AS l(lane)
- CROSS JOIN LATERAL (
-       SELECT d.id FROM webhook_deliveries d
-        WHERE d.worker_id IS NULL AND d.subscription_id = s.id AND d.lane = l.lane
-          AND d.next_attempt_at BETWEEN (SELECT fencepost_now()) AND (SELECT fencepost_now() + %(longest_delay)s)
-          AND d.next_attempt_at = d.deferred_until AND d.deferred_from IS NULL
-        ORDER BY d.next_attempt_at DESC LIMIT %(batch)s) d
 
 -- name: list_on_hold_to_defer
 -- These subscriptions' deliveries that are on hold, and not deferred for it yet.
@@ -189,20 +136,23 @@ SELECT d.id
 
 -- name: list_endpoints_to_probe
 -- The down endpoints that have just gone down, or whose next probe is due.
--- A probe that was rejected, filtered out or discarded did not find the endpoint down,
--- so the next probe follows immediately.
+-- A probe that was filtered out or discarded made no request, so the next probe follows immediately.
+-- A rest has no probe in its first minute.
 -- Requests to down endpoints get about half of the workers' slots at most, since they may all hang.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 due AS MATERIALIZED (
-    SELECT i.subscription_id, i.id, n.is_new, CASE WHEN n.is_new THEN '[]' ELSE i.probes END AS probes
+    SELECT i.subscription_id, i.id, n.is_new, CASE WHEN n.is_new THEN '[]' ELSE i.probes END AS probes, n.is_early
       FROM webhook_incidents i
      CROSS JOIN t
-     CROSS JOIN LATERAL (SELECT (i.probed_at > i.down_since) IS NOT TRUE AS is_new) n
+     CROSS JOIN LATERAL (SELECT (i.probed_at > i.down_since) IS NOT TRUE AS is_new,
+                                i.rests_since > t.now - %(interval)s AS is_early) n
      WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL
-       AND CASE WHEN n.is_new OR i.probe_id IS NULL OR i.probed_at <= t.now - %(interval)s THEN true
-                WHEN i.outage_since IS NULL OR i.last_failure_at < i.probed_at
-                THEN (SELECT d.dead_reason <> 'budget_spent' FROM webhook_deliveries d WHERE d.id = i.probe_id) END
+       AND CASE WHEN n.is_new OR n.is_early THEN n.is_new
+                WHEN i.probe_id IS NULL OR i.probed_at <= t.now - %(interval)s THEN true
+                WHEN i.last_failure_at < i.probed_at
+                THEN (SELECT d.dead_reason NOT IN ('budget_spent', 'not_retryable') FROM webhook_deliveries d
+                       WHERE d.id = i.probe_id) END
      ORDER BY i.probed_at NULLS FIRST
 )
 SELECT i.* FROM due i
@@ -217,6 +167,14 @@ SELECT i.* FROM due i
                 WHERE d.worker_id IS NOT NULL AND d.deferred_for = 'endpoint'
                   AND (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = d.subscription_id))))
           FROM webhook_workers w WHERE w.state = 'running' AND {has_recent_heartbeat})
+
+-- name: list_new_rests
+-- The endpoints in the first minute of a rest, and the seconds until that minute or the rest ends.
+SELECT i.subscription_id, extract(epoch FROM e.at - t.now)::float8
+  FROM webhook_incidents i
+ CROSS JOIN {now_subquery} t
+ CROSS JOIN least(i.rests_until, i.rests_since + %(interval)s) AS e(at)
+ WHERE i.closed_at IS NULL AND i.rests_since <= t.now AND e.at > t.now
 
 -- name: count_down_endpoints
 -- An upper bound on the number of down endpoints.

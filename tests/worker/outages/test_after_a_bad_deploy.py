@@ -11,6 +11,7 @@ from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import AttemptResult
+from fencepost.text import format_utc_minute
 from support.outages import HOUR, OK, UNAVAILABLE, Receivers
 from support.world import World, forms_of
 
@@ -123,3 +124,63 @@ def test_pages_explain_an_ordered_endpoint_blocked_by_a_hold(shop):
     assert f'value="{suggested:%Y-%m-%dT%H:%M}"' in form
     (warning,) = ops.bulk.read_unsent_counts(shop.ctx, shop.draft_discard()).warnings
     assert "1 waiting event of these types, published before" in warning
+
+
+def is_blamed(shop, sub):
+    is_told = any("failing" in each.type for each in shop.requests)
+    return is_told or shop.world.api(f"/subscriptions/{sub}")["health"] == "failing"
+
+
+def fail_on_wrong_events(shop, status):
+    sub = shop.add(tenant="acme", event_types=["a.*", "c.*"])
+    shop.add("other.example", tenant="acme", event_types=["none"])
+    shop.answer(lambda request: AttemptResult(status) if request.host == "shop.example" else OK)
+    shop.publish(3, "a.b", "acme")
+    shop.run(140)
+    assert is_blamed(shop, sub)
+    return sub
+
+
+@pytest.mark.parametrize("status", [422, 500])
+def test_failures_of_events_that_are_discarded_as_wrong_count_against_nobody(shop, status):
+    sub = fail_on_wrong_events(shop, status)
+    shop.discard()
+    shop.run(900, every=300)
+    assert not is_blamed(shop, sub)
+    assert shop.world.api(f"/subscriptions/{sub}")["health"] == "healthy"
+
+
+@pytest.mark.parametrize("status", [422, 500])
+def test_failures_of_events_on_hold_count_only_once_it_is_released(shop, status):
+    sub = fail_on_wrong_events(shop, status)
+    shop.hold("a.*")
+    shop.run(900, every=300)
+    assert not is_blamed(shop, sub)
+    shop.release_holds()
+    shop.run(120, every=60)
+    assert is_blamed(shop, sub)
+
+
+def test_discard_does_not_excuse_an_endpoint_that_also_fails_on_right_events(shop):
+    sub = fail_on_wrong_events(shop, 422)
+    shop.publish(1, "c.d", "acme")
+    shop.run(20)
+    shop.publish(1, "a.b", "acme")
+    shop.run(20)
+    shop.discard()
+    shop.run(40)
+    assert is_blamed(shop, sub)
+
+
+@pytest.mark.parametrize(("count", "request_"), [(1, "attempt"), (3, "probe")])
+def test_incident_says_when_its_next_request_is_due(shop, count, request_):
+    shop.add(tenant="acme")
+    shop.answer(UNAVAILABLE)
+    shop.publish(count, "a.b", "acme")
+    shop.run(300, every=30)
+    page = shop.read("acme", f"/incidents/{shop.column('SELECT id FROM webhook_incidents')[0]}")
+    promised = re.search(f"The next {request_} is due at (.*? UTC)", page)[1]
+    shop.requests.clear()
+    shop.run(500, every=10)
+    sent_at = shop.requests[0].at
+    assert promised in {format_utc_minute(sent_at - timedelta(seconds=lag)) for lag in (0, 15)}

@@ -173,14 +173,14 @@ def test_local_errors_do_not_use_up_the_three_day_retry_period(receivers):
     assert receivers.dead == []
 
 
-def test_404_to_probes_does_not_dead_letter_the_whole_backlog(receivers):
+def test_rejected_probes_come_once_a_minute(receivers):
     receivers.add()
     receivers.go_down(20)
     receivers.answer(AttemptResult(404))
-    receivers.run(100)
-    assert 2 < len(receivers.dead) < 15
+    receivers.run(120, every=10)
+    assert len(receivers.dead) == 2
     receivers.answer(OK)
-    receivers.run(60)
+    receivers.run(100)
     assert len(receivers.arrivals) + len(receivers.dead) == 20
 
 

@@ -189,3 +189,45 @@ def test_attempts_used_before_a_route_outage_was_detected_are_refunded(receivers
     receivers.answer(replace(UNAVAILABLE, detail={"proxy": True}))
     receivers.run(400, every=100)
     assert receivers.requests_by_event == dict.fromkeys(events, 3)
+
+
+def test_events_follow_the_repair_of_an_outage_that_was_recognised_late(receivers):
+    add_customers(receivers, 5)
+    receivers.answer(PROXY_503)
+    events = publish_to(receivers, range(4))
+    receivers.run(3600, every=300)
+    events += publish_to(receivers, [4])
+    receivers.run(40)
+    receivers.answer(BY_PROXY)
+    receivers.run(120)
+    assert receivers.arrivals.keys() == set(events)
+
+
+def test_events_follow_the_repair_of_a_proxy_that_was_unreachable_for_long(receivers):
+    receivers.add()
+    receivers.answer(UNAVAILABLE)
+    events = receivers.publish()
+    receivers.run(900, every=150)
+    receivers.answer(replace(PROXY_503, error=ErrorClass.LOCAL_ERROR))
+    events += receivers.publish()
+    receivers.run(3600, every=600)
+    receivers.answer(BY_PROXY)
+    receivers.run(120)
+    assert receivers.arrivals.keys() == set(events)
+
+
+def test_incident_with_a_dead_letter_outlasts_our_outage_and_blames_nobody(receivers):
+    add_customers(receivers, 5, **THREE_ATTEMPTS, ordered=True)
+    receivers.answer(PROXY_503)
+    lost = publish_to(receivers, [0])
+    receivers.run(120, every=40)
+    publish_to(receivers, range(1, 5))
+    receivers.run(40)
+    receivers.answer(BY_PROXY)
+    receivers.run(900, every=150)
+    assert receivers.dead == lost
+    incidents = receivers.simulation.root.execute(
+        "SELECT tenant, health, told_at, settled_at FROM webhook_incidents"
+        " WHERE opened_at IS NOT NULL"
+    )
+    assert incidents.fetchall() == [("t0", "degraded", None, None)]
