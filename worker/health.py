@@ -179,7 +179,7 @@ def send_notices(
     operators: Sequence[str] | None = None,
     conventions: InstallationConventions = DEFAULT_CONVENTIONS,
 ) -> float:
-    """Notify customers of incidents and pauses, and also operators of expiring certificates.
+    """Notify customers of their endpoints' trouble, and also operators of expiring certificates.
 
     Incidents are updated first, so that no notice reports trouble that has already ended.
     ``operators`` are the addresses that get alerts, or None if this worker has no mail server.
@@ -195,7 +195,7 @@ def send_notices(
             set_short_lock_timeout(conn)
             if not tracking.try_lock_incidents(conn):
                 return _RETRY_SECONDS
-            if due := notices.claim_due_notices(conn, keep=keep):
+            if due := notices.claim_due_notices(conn, keep=keep, can_mail=operators is not None):
                 notices.publish_notices(conn, due, producer, conventions)
             if due and operators is not None:
                 notices.queue_notice_mail(conn, due, operators)

@@ -8,15 +8,17 @@ from datetime import datetime
 from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
+from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import qualified_subscription_name
-from fencepost.health.notices import EndpointNotice
-from fencepost.text import capitalize_first, format_utc_minute
+from fencepost.health.notices import MAX_DEAD_LETTERS_COUNTED, EndpointNotice
+from fencepost.text import capitalize_first, format_count_with_noun, format_utc_minute
 
 _RESUME_ADVICE: Final = "Its events wait until you resume it."
 _RESEND_ADVICE: Final = "Open the endpoint's page to have what is missing sent again."
 _STILL_TRYING: Final = "We are still trying to send what is missing."
 _RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
+_MAY_BE_OURS: Final = "We could not reach other endpoints either, so the cause may be on our side."
 _NOTICE_WORDING: Final = {
     ("failing", "failing"): ("keeps failing", "It began at {since}. {cause}"),
     ("reminder", "failing"): (
@@ -113,10 +115,20 @@ def mail_topic_for_notice(subscription_id: UUID, kind: str) -> str:
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
+def describe_failure(
+    status: int | None, error: str | None, message: str | None, *, may_be_ours: bool
+) -> str:
+    """Say what went wrong, and then what to do about it or that the cause may be ours."""
+    advice = _MAY_BE_OURS if may_be_ours else suggest_fix_for_failure(status, error, message)
+    return f"{describe_attempt_outcome(status, error)}. {advice}"
+
+
 def notice_to_mail_item(
     notice: EndpointNotice, cause: str = "", *, for_operator: bool = False
 ) -> MailItem:
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
+    if notice.dead_letters:
+        return _dead_letters_to_mail_item(notice)
     title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
         "since": format_utc_minute(notice.since),
@@ -137,6 +149,27 @@ def notice_to_mail_item(
         "kind": notice.kind,
     }
     return _set_item_incident_id(item, notice.incident_id)
+
+
+def _dead_letters_to_mail_item(notice: EndpointNotice) -> MailItem:
+    """The item has no topic, since a later one is about other events and must not replace it.
+
+    It suggests no fix: the failure may be over, and then we no longer know whose it was.
+    """
+    events = format_count_with_noun(notice.dead_letters, "event")
+    if notice.dead_letters >= MAX_DEAD_LETTERS_COUNTED:
+        events = f"at least {events}"
+    cause = f"{describe_attempt_outcome(notice.status, notice.error)}."
+    if notice.may_be_ours and not notice.status:
+        cause += f" {_MAY_BE_OURS}"
+    return {
+        "title": f"Your webhook endpoint {notice.name} has missed {events}",
+        "about": notice.origin,
+        "text": f"We first gave up on an event at {format_utc_minute(notice.since)}. {cause}"
+        f" {_RESEND_ADVICE}",
+        "is_good": False,
+        "kind": notice.kind,
+    }
 
 
 def _describe_account(notice: EndpointNotice) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import UUID
 
@@ -16,6 +16,10 @@ MAX_RECIPIENT_ENDPOINTS: Final = 20
 """The limit on a notice's recipients. Without it, n failing endpoints would cause n * n events."""
 NOTICE_DAYS_BEFORE_CERT_EXPIRY: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
 """How many days before a client certificate expires each notice about it is sent."""
+MAIL_DEAD_LETTERS_AFTER: Final = timedelta(minutes=30)
+"""Long enough for a replay, or for the next failure to open an incident that tells instead."""
+MAIL_DEAD_LETTERS_EVERY: Final = timedelta(days=1)
+MAX_DEAD_LETTERS_COUNTED: Final = 100
 
 NOTICES_SENT_AS_EVENTS: Final = {
     ("certificate_expiring", "expiring"): "has a client certificate that expires soon",
@@ -34,12 +38,15 @@ class EndpointNotice:
     """A notification about an endpoint.
 
     Attributes:
-        kind: one in ``NOTICES_SENT_AS_EVENTS``, or ``reminder``, ``recovered`` or ``resumed``.
+        kind: one in ``NOTICES_SENT_AS_EVENTS``, or ``reminder``, ``recovered``, ``resumed`` or
+            ``dead_letters``.
         url: the endpoint's URL, masked.
         recipients: the tenant's other endpoints.
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
         account: what has become of a recovered incident's events.
         stopped_as: ``paused`` or ``off``, if a recovered endpoint has been stopped since.
+        dead_letters: how many it tells of. The last that was counted has ``status`` and ``error``.
+        may_be_ours: no endpoint has answered since this one began to fail.
     """
 
     id: UUID
@@ -58,6 +65,10 @@ class EndpointNotice:
     account: Account = field(default_factory=Account)
     has_filter: bool = False
     stopped_as: str | None = None
+    dead_letters: int = 0
+    status: int | None = None
+    error: str | None = None
+    may_be_ours: bool = False
 
     @property
     def is_published_as_event(self) -> bool:

@@ -18,6 +18,7 @@ from fencepost.store.configuration import tenants
 from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.fleet import membership, moves
 from fencepost.store.fleet.moves import MovePhase
+from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history import deliveries, events, timelines
 from fencepost.store.history.verify import verify_database
 from fencepost.store.sending import bulk, fanout, replays
@@ -570,3 +571,24 @@ def test_an_event_keeps_its_trace(fleet, tenant):
     move(fleet, tenant, "b")
     query = "SELECT traceparent, tracestate FROM webhook_events WHERE tenant = %s"
     assert fleet.b.rows(query, tenant) == [trace] * 6
+
+
+def test_dead_letter_is_mailed_once_wherever_its_tenant_moves(fleet):
+    def claim():
+        notices = []
+        for node in fleet:
+            factories.pass_time(node.records.conn, 3600)
+            notices += claim_due_notices(node.records.conn, can_mail=True)
+            factories.pass_time(node.records.conn, 0)
+        return [each.dead_letters for each in notices]
+
+    fleet.tenant("acme", "a")
+    fleet.a.rows("UPDATE webhook_tenants SET contacts = '{ops@acme.test}'")
+    fill(fleet, "acme", fleet.a)
+    with moving(fleet, "acme", "b") as steps:
+        until(steps, lambda _: fleet.b.rows("SELECT FROM webhook_deliveries WHERE dead_at < now()"))
+        assert claim() == []
+        list(steps)
+    assert claim() == [1]
+    move(fleet, "acme", "a")
+    assert claim() == []

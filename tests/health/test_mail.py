@@ -23,6 +23,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from fencepost.deliveries.customer_wording import PORT_WITHOUT_TLS_MESSAGE
+from fencepost.deliveries.states import Cause
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.models import ErrorClass
@@ -33,6 +34,8 @@ from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import resume_subscription, turn_off_subscription
 from fencepost.store.health import alerts, mail
+from fencepost.store.history.deliveries import discard_delivery, replay_delivery
+from fencepost.store.sending.holds import add_hold
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.text import check_email_address
 from fencepost.worker import smtp
@@ -44,14 +47,23 @@ from support import ROOT
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.ports import free_port
 from support.receiver import Answer, Receiver, in_turn
-from support.transitions import dead_letter, deliver, fail, follow_alerts, roll, tracker
+from support.transitions import (
+    attempt,
+    dead_letter,
+    deliver,
+    fail,
+    follow_alerts,
+    roll,
+    settle,
+    tracker,
+)
 from support.waiting import eventually
 from support.workers import WorkerThread
 
 # aiosmtpd warns of its own deprecated attribute.
 pytestmark = pytest.mark.filterwarnings("ignore:Session.login_data:DeprecationWarning")
 
-MINUTE, DAY = 60, 86_400
+MINUTE, HOUR, DAY = 60, 3600, 86_400
 
 
 class Inbox:
@@ -228,6 +240,119 @@ def test_a_reminder_comes_a_day_before_the_pause(db, at):
         "Your webhook endpoint erp was paused because it kept failing",
     ]
     assert told[96] == ["Your webhook endpoint erp will be paused"]
+
+
+def missed(events):
+    return [f"Your webhook endpoint erp has missed {events}"]
+
+
+def last_text(inbox):
+    return inbox.messages[-1].get_body(["plain"]).get_content()
+
+
+def lose(db, sub, count=1, **how):
+    """Make dead letters at an endpoint that then works again."""
+    dead_letter(db, ids := make_deliveries(db, sub, count, **how))
+    deliver(db, make_deliveries(db, sub))
+    return ids
+
+
+def exhaust(db, sub, error=ErrorClass.CONNECT):
+    (lease,) = attempt(db, make_deliveries(db, sub))
+    settle(db, lease, Cause.EXHAUST, error=error, reason="budget_spent")
+
+
+@pytest.fixture
+def erp(db):
+    return make_subscription(db, tenant="acme", name="erp")
+
+
+@pytest.mark.parametrize(
+    ("count", "events"), [(1, "1 event"), (10, "10 events"), (101, "at least 100 events")]
+)
+def test_dead_letters_are_mailed_once(db, at, inbox, erp, count, events):
+    lose(db, erp, count)
+    assert [at(9 * MINUTE), at(HOUR), at(2 * DAY)] == [[], missed(events), []]
+    assert "Your server answered 404" in last_text(inbox)
+
+
+def test_later_dead_letters_of_a_tenant_wait_for_one_message_a_day(db, at, erp):
+    lose(db, make_subscription(db, tenant="acme"))
+    assert at(HOUR)
+    for hour in (2, 24):
+        lose(db, erp)
+        assert at(hour * HOUR) == []
+    assert [at(25 * HOUR), at(3 * DAY)] == [missed("2 events"), []]
+
+
+def test_dead_letters_that_do_not_count_delay_no_other(db, at, erp):
+    for event_type in ("fencepost.test", "fencepost.endpoint.failing", "wrong"):
+        lose(db, erp, event_type=event_type)
+    exhaust(db, erp, ErrorClass.LOCAL_ERROR)
+    replayed, discarded = lose(db, erp, 2)
+    with db.transaction():
+        add_hold(db, ["wrong"], "a bad deploy", actor="test")
+        replay_delivery(db, replayed, actor="test")
+        discard_delivery(db, discarded, actor="test")
+    deliver(db, [replayed])
+    assert at(HOUR) == []
+    lose(db, erp)
+    assert at(2 * HOUR) == missed("1 event")
+
+
+def test_dead_letter_of_our_outage_is_not_mailed(db, at, erp):
+    exhaust(db, erp)
+    roll(db)
+    db.execute("UPDATE webhook_incidents SET excused_at = last_failure_at")
+    assert at(HOUR) == []
+
+
+def test_dead_letters_of_a_told_incident_get_no_message_of_their_own(db, at, erp):
+    exhaust(db, erp)
+    assert at(20 * MINUTE) == []
+    exhaust(db, erp)
+    assert [at(HOUR), at(2 * HOUR)] == [["Your webhook endpoint erp keeps failing"], []]
+    lose(db, erp)
+    assert at(3 * HOUR) == ["Your webhook endpoint erp works again, but has missed 3 events"]
+    lose(db, erp)
+    assert at(4 * HOUR) == missed("1 event")
+
+
+def test_dead_letter_waits_for_a_worker_with_a_mail_server(db, db_url, keyring, at, erp):
+    lose(db, erp)
+    pass_time(db, HOUR)
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+        send_notices(link, Producer(keyring), incidents=tracker(link))
+    assert at(9 * DAY) == missed("1 event")
+
+
+def test_first_contact_hears_only_of_new_dead_letters(db, at, erp):
+    set_contacts(db)
+    lose(db, erp, 2)
+    at(HOUR)
+    set_contacts(db, "ops@acme.test")
+    lose(db, erp)
+    assert at(2 * HOUR) == missed("1 event")
+
+
+@pytest.mark.parametrize(
+    ("others", "status", "may_be_ours"), [(2, None, True), (2, 500, False), (0, None, False)]
+)
+@pytest.mark.parametrize("failures", [1, 2], ids=["dead letter", "incident"])
+def test_message_doubts_our_side_if_no_endpoint_answers(
+    db, at, inbox, erp, others, status, may_be_ours, failures
+):
+    for n in range(failures):
+        pass_time(db, n * 2 * MINUTE)
+        exhaust(db, erp)
+    proxy_503 = {"status": None, "error": ErrorClass.CONNECT, "detail": {"proxy": True}}
+    for n in range(others):
+        pass_time(db, (3 + n) * MINUTE)
+        how = {"status": status} if n and status else proxy_503
+        fail(db, make_deliveries(db, make_subscription(db, tenant=f"t{n}")), **how)
+    assert len(at(HOUR)) == 1
+    assert ("may be on our side" in last_text(inbox)) == may_be_ours
+    assert ("firewall" in last_text(inbox)) == (failures == 2 and not may_be_ours)
 
 
 def test_message_names_its_tenant(db, at, inbox):

@@ -122,6 +122,9 @@ EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
 """The tables whose rows move with an event. They are inserted in this order, deleted in reverse."""
 
 _HEALTH_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+    "webhook_dead_letter_mail": _TableMoveRule(
+        "tenant = %(tenant)s", ending=_ON_CONFLICT_DO_NOTHING
+    ),
     "webhook_notices": _TableMoveRule(
         _SQL.tenant_subscriptions_condition, ending=_ON_CONFLICT_DO_NOTHING
     ),

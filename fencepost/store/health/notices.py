@@ -14,27 +14,32 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
-from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.places import Place
-from fencepost.deliveries.states import State
+from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
 from fencepost.health.diagnosis import DOWN_NOTE
-from fencepost.health.incidents import HistoryStepKind, Incident, IncidentHistoryStep, PauseCause
-from fencepost.health.messages import MailItem, mail_topic_for_notice, notice_to_mail_item
+from fencepost.health.incidents import HistoryStepKind, IncidentHistoryStep, PauseCause
+from fencepost.health.messages import (
+    MailItem,
+    describe_failure,
+    mail_topic_for_notice,
+    notice_to_mail_item,
+)
 from fencepost.health.notices import (
+    MAIL_DEAD_LETTERS_AFTER,
+    MAIL_DEAD_LETTERS_EVERY,
+    MAX_DEAD_LETTERS_COUNTED,
     MAX_RECIPIENT_ENDPOINTS,
     NOTICE_DAYS_BEFORE_CERT_EXPIRY,
     EndpointNotice,
 )
-from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION
+from fencepost.health.routes import UNANSWERED_ERRORS
+from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION, ErrorClass
 from fencepost.producer import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_internal_events
 from fencepost.store.health import accounts, mail
 from fencepost.store.health.incidents import get_incident
 from fencepost.store.health.tracking import append_incident_history
-from fencepost.store.history.deliveries import count_deliveries_up_to_cap
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, read_database_time
 from fencepost.subscriptions.conventions import InstallationConventions
@@ -42,8 +47,16 @@ from fencepost.subscriptions.states import Audience, SubscriptionState, causes_t
 
 _SQL = load_named_statements("health/notices.sql")
 
+_NOTICES_PER_STATEMENT: Final = 200
 _NOTICE_CLAIM_PARAMS: Final = {
-    "limit": 200,  # the most notices that one statement returns and marks as sent
+    "limit": _NOTICES_PER_STATEMENT,
+    "max_counted": MAX_DEAD_LETTERS_COUNTED,
+    "mail_after": MAIL_DEAD_LETTERS_AFTER,
+    "mail_every": MAIL_DEAD_LETTERS_EVERY,
+    "causes": [
+        code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
+    ],
+    "unanswered": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE],
     "max_told": MAX_RECIPIENT_ENDPOINTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),
@@ -60,35 +73,25 @@ _INCIDENT_STEP_BY_NOTICE: Final = {
 
 
 def claim_due_notices(
-    conn: Connection[Any], *, keep: timedelta = DEFAULT_RETENTION
+    conn: Connection[Any], *, keep: timedelta = DEFAULT_RETENTION, can_mail: bool = False
 ) -> Sequence[EndpointNotice]:
     """Return the notices that are due, those about ended problems first, and mark them as sent."""
     due = _claim_notices_by_query(conn, _SQL.claim_notices_of_ended_problems)
     for notice in _claim_notices_by_query(conn, _SQL.claim_recovery_notices):
         incident = get_incident(conn, cast("UUID", notice.incident_id))
-        if incident.told_at or _has_left_many_dead_letters(conn, incident):
-            account = accounts.read_account(conn, incident, keep=keep, for_customer=True)
-            reason = "complete" if account.have_all_arrived else "incomplete"
-            due.append(replace(notice, reason=reason, account=account))
+        account = accounts.read_account(conn, incident, keep=keep, for_customer=True)
+        reason = "complete" if account.have_all_arrived else "incomplete"
+        due.append(replace(notice, reason=reason, account=account))
     due += _claim_notices_by_query(conn, _SQL.claim_failure_notices)
     due += _claim_notices_by_query(conn, _SQL.claim_auto_pause_reminders)
     for notice in _claim_notices_by_query(conn, _SQL.claim_pause_notices):
         is_off = notice.reason == SubscriptionState.OFF
         reason = notice.reason if is_off else PauseCause.from_stop_cause(notice.reason)
         due.append(replace(notice, reason=reason))
+    # After a full batch, more incidents may be about to tell of their dead letters.
+    if can_mail and len(due) < _NOTICES_PER_STATEMENT:
+        due += _claim_notices_by_query(conn, _SQL.claim_dead_letter_notices)
     return due + _claim_notices_by_query(conn, _SQL.claim_certificate_notices)
-
-
-def _has_left_many_dead_letters(conn: Connection[Any], incident: Incident) -> bool:
-    """Return whether an incident is worth a mail, although it ended before it was told."""
-    many = incidents.FAILURES_TO_OPEN_INCIDENT
-    scope = DeliveryFilter(
-        sub=(incident.subscription_id,),
-        state=(State.DLQ,),
-        since=incident.began_at,
-        account=Place.DEAD,
-    )
-    return count_deliveries_up_to_cap(conn, scope, many) >= many
 
 
 def _claim_notices_by_query(
@@ -194,14 +197,13 @@ def queue_notice_mail(
 
 def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None, str]:
     """Describe each incident's last failure. The error message is used only to choose a hint."""
-    rows = conn.execute(_SQL.read_last_failures, {"ids": encode_uuid_array(ids)})
+    rows = conn.execute(
+        _SQL.read_last_failures, _NOTICE_CLAIM_PARAMS | {"ids": encode_uuid_array(ids)}
+    )
     return {
-        id_: (
-            f"{describe_attempt_outcome(status, error)}."
-            f" {suggest_fix_for_failure(status, error, message)}"
-            f"{f' {DOWN_NOTE}' if is_down else ''}"
-        )
-        for id_, status, error, is_down, message in rows
+        id_: describe_failure(status, error, message, may_be_ours=may_be_ours)
+        + (f" {DOWN_NOTE}" if is_down else "")
+        for id_, status, error, may_be_ours, is_down, message in rows
     }
 
 

@@ -2,7 +2,8 @@
 -- Each claim_ statement marks its notices as sent, returns the columns of an EndpointNotice,
 -- and runs under the lock of try_lock_incidents in tracking.sql.
 -- Notices about incidents are marked on the incident.
--- Those about pauses and certificates are marked in webhook_notices.
+-- Those about pauses and certificates are marked in webhook_notices,
+-- and those about dead letters in webhook_dead_letter_mail.
 
 -- name: endpoint_columns
 fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant,
@@ -85,7 +86,76 @@ SELECT {endpoint_columns}, 'recovered' AS kind, 'complete' AS reason,
   FROM told i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id AND s.tenant = i.tenant AND s.removed_at IS NULL
   LEFT JOIN webhook_tenants n ON n.id = s.tenant
- WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events
+ WHERE i.told_at IS NOT NULL AND i.recovered_at IS NOT NULL AND NOT i.is_of_own_events
+
+-- name: claim_dead_letter_notices
+-- A tenant is due once its oldest unchecked dead letter has waited. The newest are left for their incident to tell.
+-- Tenants without contacts are checked too, so that a new contact gets no old news.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+due AS MATERIALIZED (
+    SELECT s.tenant, s.contacts, tstzrange(oldest.dead_at, (SELECT now FROM t) - %(tell_after)s) AS period
+      FROM (SELECT id AS tenant, contacts, created_at FROM webhook_tenants) s
+      LEFT JOIN webhook_dead_letter_mail m USING (tenant)
+     CROSS JOIN LATERAL (
+           SELECT d.dead_at FROM webhook_deliveries d
+            WHERE d.tenant = s.tenant AND d.dead_at >= coalesce(m.checked_until, s.created_at)
+            ORDER BY d.tenant, d.dead_at LIMIT 1) oldest
+     WHERE (m.mailed_at > (SELECT now FROM t) - %(mail_every)s) IS NOT TRUE
+       AND CASE WHEN oldest.dead_at <= (SELECT now FROM t) - %(mail_after)s THEN {is_tracked_by_this_node} END
+       AND s.tenant NOT IN (SELECT r.tenant FROM webhook_receipts r)    -- a move is still bringing its dead letters
+     ORDER BY oldest.dead_at
+     LIMIT %(limit)s
+),
+untold AS MATERIALIZED (
+    SELECT {endpoint_columns}, 'dead_letters' AS kind, 'failing' AS reason, dead.*,
+           (SELECT {may_be_our_failure} FROM webhook_incidents i
+             WHERE i.subscription_id = s.id AND i.closed_at IS NULL) IS TRUE AS may_be_ours
+      FROM due
+      JOIN webhook_subscriptions s ON s.tenant = due.tenant AND s.removed_at IS NULL
+     CROSS JOIN LATERAL (
+           SELECT min(d.dead_at) OVER () AS since, count(*) OVER () AS dead_letters, d.status, d.error
+             FROM ({untold_dead_letters_subquery}) d
+            ORDER BY d.dead_at DESC LIMIT 1) dead
+     WHERE due.contacts <> ARRAY[]::text[]
+),
+checked AS (
+    INSERT INTO webhook_dead_letter_mail (tenant, checked_until, mailed_at)
+    SELECT due.tenant, upper(due.period), CASE WHEN due.tenant IN (SELECT tenant FROM untold) THEN t.now END FROM due, t
+        ON CONFLICT (tenant) DO UPDATE SET checked_until = excluded.checked_until, mailed_at = excluded.mailed_at
+)
+SELECT * FROM untold
+
+-- name: untold_dead_letters_subquery
+-- Those that subscription s caused in due.period.
+-- The times of told incidents are cut out first, so that their dead letters are never read.
+SELECT d.*
+  FROM (SELECT range_agg(tstzrange(i.began_at, greatest(i.last_failure_at, coalesce(i.closed_at, 'infinity')), '[]'))
+               FILTER (WHERE i.told_at IS NOT NULL) AS told,
+               range_agg(tstzrange(i.began_at, i.excused_at, '[]'))
+               FILTER (WHERE i.excused_at >= i.began_at) AS excused
+          FROM webhook_incidents i WHERE i.subscription_id = s.id) times
+ CROSS JOIN unnest(multirange(due.period) - coalesce(times.told, tstzmultirange())) AS gap
+ CROSS JOIN LATERAL (
+       SELECT d.dead_at, d.last_status AS status, webhook_error(d.last_error, d.last_status) AS error
+         FROM webhook_deliveries d
+        WHERE d.subscription_id = s.id AND d.dead_at BETWEEN lower(gap) AND upper(gap)
+          -- IS TRUE keeps these from the planner, which could otherwise choose an index that lacks the order.
+          AND (d.dead_at <@ gap AND d.tenant = s.tenant AND d.discarded_at IS NULL
+               AND d.last_error = ANY (%(causes)s::text[])
+               AND NOT {is_own_type(d.event_type)} AND NOT {is_type_on_hold(d.event_type)}
+               AND (d.last_status IS NULL AND d.dead_at <@ times.excused) IS NOT TRUE) IS TRUE
+        ORDER BY d.dead_at LIMIT %(max_counted)s) d
+
+-- name: may_be_our_failure
+-- Whether other endpoints were tried, and none at all has answered, since the endpoint of incident i began to fail.
+{got_no_answer(i)} AND i.failing_since IS NOT NULL AND (i.last_refusal_at >= i.failing_since) IS NOT TRUE
+AND NOT EXISTS (SELECT FROM webhook_routes r WHERE r.answered_at >= i.failing_since)
+AND EXISTS (SELECT FROM webhook_incidents o
+             WHERE o.closed_at IS NULL AND o.id <> i.id AND o.last_failure_at >= i.failing_since AND {got_no_answer(o)})
+
+-- name: got_no_answer(incident)
+{incident}.status IS NULL AND {incident}.cause = ANY (%(unanswered)s::text[])
 
 -- name: claim_pause_notices
 -- Return the notices of subscriptions that were paused or turned off, and mark them as sent.
@@ -165,7 +235,7 @@ SELECT {endpoint_columns}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELS
 UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::uuid[]) AND told_at IS NULL
 
 -- name: read_last_failures
-SELECT i.id, i.status, i.cause,
+SELECT i.id, i.status, i.cause, {may_be_our_failure} AS may_be_ours,
        (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id) AS is_down,
        (SELECT a.error_message FROM webhook_delivery_attempts a
          WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
