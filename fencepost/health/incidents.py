@@ -325,7 +325,7 @@ class Incident:
         """Count one failed attempt, or all successful attempts of one second."""
         if outcome.is_test:
             self.may_be_repaired = True
-            self.outage_since = None
+            self.outage_since = None  # or repeated probes with one bad event would make it down
         elif outcome.cause and outcome.delivery_id:
             if self.is_of_own_events or not self._has_failed_since_resume:
                 self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
@@ -418,9 +418,10 @@ class Incident:
     def _add_successes(self, successes: AttemptOutcome, *, has_expression: bool) -> None:
         """Count successes, and end the failure streak unless they predate it."""
         self._add_to_minute_counts(successes.at, delivered=successes.attempts)
-        # After a shorter gap, what failed twice in it is due within two minutes anyway.
-        gap_start = max(self.began_at, self.last_success_at or self.began_at)
-        if self.streak and successes.at - gap_start >= DOWN_AFTER:
+        # After a short gap, what failed twice in it is due within two minutes anyway.
+        is_short = self.last_success_at and successes.at - self.last_success_at < DOWN_AFTER
+        if self.streak and not is_short:
+            gap_start = max(self.began_at, self.last_success_at or self.began_at)
             self.ended_gaps.append((gap_start, successes.at))
         # An earlier success is not a probe's, but that of a request from before the rest.
         if self.rests_since and successes.at >= self.rests_since + PROBE_INTERVAL:

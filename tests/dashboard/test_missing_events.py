@@ -634,10 +634,12 @@ def test_failure_after_a_resume_mails_the_customer_once(api, records, sub, new_m
 
 def test_the_mail_about_a_recovery_names_a_later_pause(api, records, sub, new_mail):
     records.dead(sub, 10)
-    recover(records, sub, after=100)
+    review(records, 700)
+    assert "keeps failing" in new_mail()[-1]
+    recover(records, sub, after=800)
     api.post(f"/subscriptions/{sub}/pause")
     new_mail()
-    review(records, 1100)
+    review(records, 1800)
     assert "It is paused now" in new_mail()[-1]
 
 

@@ -44,6 +44,7 @@ WORKER = {
         "webhook_alerts",
         "webhook_bodies",
         "webhook_dead_groups",
+        "webhook_dead_letter_mail",
         "webhook_deliveries",
         "webhook_delivery_attempts",
         "webhook_fenced_writes",
