@@ -286,17 +286,25 @@ def test_later_dead_letters_of_a_tenant_wait_for_one_message_a_day(db, at, erp):
 
 
 def test_dead_letters_that_do_not_count_delay_no_other(db, at, erp):
-    for event_type in ("fencepost.test", "fencepost.endpoint.failing", "wrong"):
+    for event_type in ("fencepost.test", "fencepost.endpoint.failing"):
         lose(db, erp, event_type=event_type)
     exhaust(db, erp, ErrorClass.LOCAL_ERROR)
     replayed, discarded = lose(db, erp, 2)
     with db.transaction():
-        add_hold(db, ["wrong"], "a bad deploy", actor="test")
         replay_delivery(db, replayed, actor="test")
         discard_delivery(db, discarded, actor="test")
     deliver(db, [replayed])
     assert at(HOUR) == []
     lose(db, erp)
+    assert at(2 * HOUR) == missed("1 event")
+
+
+def test_dead_letter_on_hold_is_mailed_after_the_release(db, at, erp):
+    lose(db, erp)
+    with db.transaction():
+        add_hold(db, ["*"], "a bad deploy", actor="test")
+    assert at(HOUR) == []
+    db.execute("UPDATE webhook_sending_holds SET released_at = fencepost_now()")
     assert at(2 * HOUR) == missed("1 event")
 
 

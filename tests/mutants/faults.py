@@ -426,7 +426,7 @@ FAULTS: Final = [
     Fault(
         "quiet days after a resume count toward a pause",
         "fencepost/health/incidents.py",
-        "was_repaired or self.is_of_own_events or not self._has_failed_since_resume",
+        "self.is_of_own_events or not self._has_failed_since_resume",
         "self.is_of_own_events",
         (_ACCOUNT, HISTORIES),
     ),

@@ -102,7 +102,8 @@ due AS MATERIALIZED (
             WHERE d.tenant = s.tenant AND d.dead_at >= coalesce(m.checked_until, s.created_at)
             ORDER BY d.tenant, d.dead_at LIMIT 1) oldest
      WHERE (m.mailed_at > (SELECT now FROM t) - %(mail_every)s) IS NOT TRUE
-       AND CASE WHEN oldest.dead_at <= (SELECT now FROM t) - %(mail_after)s THEN {is_tracked_by_this_node} END
+       AND CASE WHEN oldest.dead_at <= (SELECT now FROM t) - %(mail_after)s
+                THEN {is_tracked_by_this_node} AND NOT {has_dead_letter_on_hold} END
        AND s.tenant NOT IN (SELECT r.tenant FROM webhook_receipts r)    -- a move is still bringing its dead letters
      ORDER BY oldest.dead_at
      LIMIT %(limit)s
@@ -126,6 +127,13 @@ checked AS (
 )
 SELECT * FROM untold
 
+-- name: has_dead_letter_on_hold
+-- Only the end of the hold shows whether it was a wrong event, so the tenant's message waits.
+((SELECT true FROM webhook_deliveries d
+   WHERE (SELECT webhook_held_types() <> '{}') AND d.tenant = s.tenant AND d.dead_at >= oldest.dead_at
+     AND (d.discarded_at IS NULL AND {is_type_on_hold(d.event_type)}) IS TRUE
+   ORDER BY d.tenant, d.dead_at LIMIT 1) IS TRUE)
+
 -- name: untold_dead_letters_subquery
 -- Those that subscription s caused in due.period.
 -- The times of told incidents are cut out first, so that their dead letters are never read.
@@ -143,7 +151,7 @@ SELECT d.*
           -- IS TRUE keeps these from the planner, which could otherwise choose an index that lacks the order.
           AND (d.dead_at <@ gap AND d.tenant = s.tenant AND d.discarded_at IS NULL
                AND d.last_error = ANY (%(causes)s::text[])
-               AND NOT {is_own_type(d.event_type)} AND NOT {is_type_on_hold(d.event_type)}
+               AND NOT {is_own_type(d.event_type)}
                AND (d.last_status IS NULL AND d.dead_at <@ times.excused) IS NOT TRUE) IS TRUE
         ORDER BY d.dead_at LIMIT %(max_counted)s) d
 
