@@ -255,6 +255,8 @@ class Account:
             count = stored
             if any(each.is_uncounted for each in records):
                 count = max(stored, sum(each.number for each in records))
+            if place is Place.ERASED:  # those with a number say who discarded them afterwards
+                records = [each for each in records if not each.number]
             if count:
                 names = sorted({each.by_whom(for_customer=for_customer) for each in records})
                 clauses.append(_describe_given_up(place, count, verb, names))

@@ -72,7 +72,9 @@ d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND {was_delayed}
 AND (d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND NOT ({was_delayed})) IS TRUE
 
 -- name: was_discarded_in_incident
-d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at BETWEEN {i[began_at]} AND {history_ended_at}
+-- What was still missing when an incident was ended for good stays in its account, however late it is discarded.
+d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at >= {i[began_at]}
+AND (d.dead_at <= {history_ended_at} OR {includes_missing_deliveries})
 
 -- name: was_delayed
 -- The deliveries from an incident's oldest failed one to the end of its trouble.
