@@ -299,7 +299,7 @@ class Delivery:
 
     @property
     def is_discarded(self) -> bool:
-        """Whether an operator or its filter discarded it."""
+        """Whether an operator, a worker or its filter discarded it."""
         return self.discarded_at is not None and not self.is_failed_test
 
 

@@ -47,7 +47,13 @@ def _word(cause: Cause) -> str:
 def reasons() -> str:
     """Return the table of reasons to fail or wait."""
     rows = (
-        (f"`{code}`", each.detail, each.whose, each.end, f"`{each.alert}`")
+        (
+            f"`{code}`",
+            each.detail,
+            each.whose,
+            each.end,
+            f"`{each.alert}`" if each.alert else "none",
+        )
         for code, each in REASON_BY_CODE.items()
     )
     return table(("Reason", "Meaning", "Whose", "The delivery", "Alert"), rows)

@@ -11,6 +11,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.health import alerts
+from fencepost.store.history import expiry
 from fencepost.store.history.events import arrange_ref_buckets
 from fencepost.store.history.old_records import BATCH_SIZE_BY_KIND
 from fencepost.store.sending.fanout import correct_future_times
@@ -61,7 +62,9 @@ def list_jobs(
     recounts = upkeep.CountDeadLettersStep(db)
     erasure = partial(upkeep.erase_removed_tenants, db, BatchSize(), clock=clock)
     retention = DeleteOldDeliveriesStep(db, keep=keep, clock=clock)
-    expiry = partial(upkeep.delete_expired_records, db, keep=keep)
+    removed = in_batches(db, expiry.discard_for_removed_subscriptions, rest=0.2)
+    erased = in_batches(db, expiry.ErasedEventsPass(), rest=0.2)
+    old_records = partial(upkeep.delete_expired_records, db, keep=keep)
     references = partial(upkeep.index_skipped_references, db, keyring)
     buckets = in_batches(db, arrange_ref_buckets, rest=0.2)
     incidents = health.TrackIncidentsStep(db, worker_id=worker_id)
@@ -101,9 +104,11 @@ def list_jobs(
         Job("discards", bulk.BulkDiscardStep(db), "background", every=1, idle=300),
         Job("dead letter counts", recounts, "background", every=10, idle=300),
         Job("erasure", erasure, "background", every=5, idle=300),
+        Job("removed subscriptions", removed, "background", every=60, idle=300),
+        Job("erased events", erased, "background", every=3600),
         Job("retention", retention, "background", every=60),
         # Quick jobs.
-        Job("upkeep", expiry, "upkeep", every=60, idle=300),
+        Job("upkeep", old_records, "upkeep", every=60, idle=300),
         Job("future times", in_batches(db, correct_future_times), "upkeep", every=60, idle=300),
         Job("references", references, "upkeep", every=60, idle=300),
         Job("search index", buckets, "upkeep", every=30, idle=300),
@@ -130,6 +135,10 @@ def list_jobs(
     ]
     if settings.rebuild_indexes:
         jobs.append(Job("indexes", rebuilds, "background", every=reindex.CHECK_SECONDS))
+    if days := settings.dead_letter_retention_days:
+        expire = partial(expiry.discard_old_dead_letters, keep=timedelta(days=days))
+        old = in_batches(db, expire, rest=0.2)
+        jobs.append(Job("old dead letters", old, "background", every=60, idle=300))
     if settings.audit_retention_days is not None:
         keep_audit = max(keep, timedelta(days=settings.audit_retention_days))
         for kind in BATCH_SIZE_BY_KIND:

@@ -27,12 +27,14 @@ from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
+from fencepost.health.alerts import MAX_DEAD_LETTERS_COUNTED
 from fencepost.health.routes import RouteName
 from fencepost.operations.fleet.nodes import read_health_of_nodes
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, MAX_READ_AGE_SECONDS, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.fleet import Node
 from fencepost.store.health import diagnoses, notices
+from fencepost.store.health.alerts import count_recent_dead_letters
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history.retention import read_retention_lag
 from fencepost.store.installation import checks
@@ -61,7 +63,7 @@ COUNTER_HELP_TEXTS: Final = {
     "lease_expiries": "Expired leases that were reclaimed.",
     "dead": "Deliveries moved to the DLQ, excluding discards.",
     "replayed": "Deliveries replayed by operators.",
-    "discarded": "Deliveries discarded by operators.",
+    "discarded": "Deliveries discarded by operators or workers.",
     "fenced": "Late writes refused by fencing.",
 }
 """The help text of each Prometheus counter, by its attribute of ``DeliveryMetrics``."""
@@ -275,6 +277,11 @@ def _backlog_and_worker_gauges(status: DatabaseStatus) -> Iterator[Metric]:
     )
     yield _make_gauge(
         "dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead_letters()
+    )
+    yield _make_gauge(
+        "recent_dead_letters",
+        f"Dead letters of the last hour that await a replay, up to {MAX_DEAD_LETTERS_COUNTED:,}.",
+        count_recent_dead_letters(current_request_connection()),
     )
     yield _make_gauge(
         "oldest_due_seconds", "How long the oldest due delivery has waited.",

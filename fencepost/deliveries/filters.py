@@ -628,7 +628,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             parse_0_or_1_as_bool,
             "0|1",
             "discarded",
-            "whether an operator discarded it",
+            "whether it was discarded",
             is_for_dlq=False,
         ),
         FilterParameter(

@@ -64,7 +64,7 @@ MEANINGS: Final[Mapping[State | Fact, str]] = MappingProxyType(
         Fact.LEASE_EXPIRED: "its worker died, froze or was cut off",
         Fact.RELEASED: "the worker released it without sending",
         Fact.REPLAYED: "an operator replayed it or sent it early",
-        Fact.DISCARDED: "an operator or its filter discarded it",
+        Fact.DISCARDED: "an operator, a worker or its filter discarded it",
     }
 )
 

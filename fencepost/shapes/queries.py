@@ -111,7 +111,7 @@ class DeliveryTraits(DeadTraits, total=False):
 
     state: Many[Annotated[str, Meta(extra_json_schema={"enum": [*map(str.lower, State), *State]})]]
     phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
-    discarded: Annotated[Flag, Meta(description="whether an operator discarded the delivery")]
+    discarded: Annotated[Flag, Meta(description="whether the delivery was discarded")]
     counted: Annotated[
         str,
         Meta(

@@ -24,7 +24,7 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.stats.figures import TimeWindow
-from fencepost.store.history import deliveries
+from fencepost.store.history import deliveries, expiry
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, discards, replays
@@ -330,6 +330,27 @@ def test_batches_of_a_discard_do_not_read_the_table(explained: Explained) -> Non
         run = discards.run_discard_batch(conn, run)
         assert run.discarded == 500 * batch
     assert explained.whole_tables() == []
+
+
+def test_expiry_reads_only_the_deliveries_that_it_discards(explained: Explained) -> None:
+    def rows_read() -> int:
+        return sum(
+            (node["Actual Rows"] + node.get("Rows Removed by Filter", 0)) * node["Actual Loops"]
+            for node in explained.nodes()
+            if node.get("Relation Name") == "webhook_deliveries" and "Scan" in node["Node Type"]
+        )
+
+    conn = explained.conn
+    dead_groups.recount_dead_letters(conn, None, rows=ROWS)
+    explained.plans.clear()
+    assert not expiry.discard_for_removed_subscriptions(conn)
+    assert not expiry.discard_old_dead_letters(conn, keep=timedelta(days=1))
+    assert rows_read() == 0
+    conn.execute("UPDATE webhook_subscriptions SET removed_at = now()")
+    explained.plans.clear()
+    assert expiry.discard_for_removed_subscriptions(conn)
+    assert expiry.discard_old_dead_letters(conn, keep=timedelta(hours=1))
+    assert rows_read() < 2 * 4 * discards.DISCARD_BATCH_SIZE
 
 
 def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explained) -> None:

@@ -16,9 +16,8 @@ CASE WHEN d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL THEN d.de
 CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
 CASE WHEN fencepost_tenant() IS NULL THEN d.fencing_token ELSE 0 END AS fencing_token,
 CASE WHEN fencepost_tenant() IS NULL THEN d.lease_expires_at END AS lease_expires_at,
-CASE WHEN fencepost_tenant() IS NULL OR d.discarded_at IS NULL OR d.dead_reason = 'filtered' THEN d.dead_reason
-     WHEN fencepost_is_test(d.event_type) AND NOT starts_with(d.dead_reason, 'discarded') THEN d.dead_reason
-     ELSE 'discarded' END AS dead_reason,
+CASE WHEN fencepost_tenant() IS NOT NULL AND starts_with(d.dead_reason, 'discarded') THEN 'discarded'
+     ELSE d.dead_reason END AS dead_reason,
 d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at, d.tenant
 
 -- name: list_deliveries
@@ -309,11 +308,13 @@ judged AS MATERIALIZED (
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'DLQ', seq = d.seq + 2, next_attempt_at = NULL, discarded_at = t.now,
-           dead_at = coalesce(d.dead_at, t.now), dead_reason = %(dead_reason)s,
+           dead_at = coalesce(d.dead_at, t.now),
+           -- Expiry gives no dead_reason, and takes a waiting delivery only if its subscription was removed.
+           dead_reason = coalesce(%(dead_reason)s, d.dead_reason, 'subscription_removed'),
            moved_in = pg_current_xact_id(), updated_at = t.now
       FROM judged j CROSS JOIN t
      WHERE d.id = j.id AND j.obstacle IS NULL
-    RETURNING d.id, d.seq, d.fencing_token, j.waited_for
+    RETURNING d.id, d.seq, d.fencing_token, d.dead_reason, j.waited_for
 ),
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
@@ -322,7 +323,7 @@ trail AS (
                                                 'waited_for', m.waited_for)), t.now
       FROM moved m CROSS JOIN t
     UNION ALL
-    SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', %(dead_reason)s::text), t.now
+    SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', m.dead_reason), t.now
       FROM moved m CROSS JOIN t
 )
 

@@ -158,6 +158,7 @@ def draft_action(
     ``store_counts_per_node``.
     """
     require_transaction(conn)
+    conn.execute(_SQL.lock_out_expiry)
     _check_workers_support_filter(conn, scope)
     scope = _strip_plaintext_reference(
         conn, resolve_relative_times(conn, scope.with_dlq_as_default_state())

@@ -100,3 +100,7 @@ UPDATE {table} r SET expires_at = fencepost_now()
 
 -- name: find_unfinished_action_of_tenant
 SELECT {columns} FROM {table} r WHERE r.state IN ('RUNNING', 'PAUSED') AND {affects_tenant} ORDER BY r.id LIMIT 1
+
+-- name: lock_out_expiry
+-- Keeps the dead letters that a draft counts from expiring before it is committed. See history/expiry.sql.
+SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_drafts', 0))
