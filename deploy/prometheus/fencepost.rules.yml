@@ -55,11 +55,11 @@ groups:
         annotations:
           summary: More than half of all attempts fail.
       - alert: FencepostDeadLetters
-        expr: sum(max by (fleet_node) (increase(fencepost_dead_total[1h]))) > 100
+        expr: sum(max by (fleet_node) (fencepost_recent_dead_letters)) > 100
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} deliveries entered the DLQ in the last hour."
+          summary: "{{ $value | humanize }} dead letters from the last hour remain."
       - alert: FencepostLeaseExpiries
         expr: sum(max by (fleet_node) (increase(fencepost_lease_expiries_total[15m]))) > 10
         for: 10m

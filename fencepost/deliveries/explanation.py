@@ -187,7 +187,7 @@ def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tupl
             f"{_DLQ_REASON_PHRASES[reason]}.",
             "Nothing more: it is not sent, and this is not a failure.",
         )
-    if delivery.is_discarded:
+    if reason.startswith("discarded"):
         note = reason.removeprefix("discarded").removeprefix(": ")
         state = f"An operator discarded it{_after_colon(note)}."
         return state, "Nothing more: it is not sent again, and bulk replays skip it."
@@ -202,12 +202,13 @@ def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tupl
         state += " That answer does not count as a success."
     if delivery.last_error == ErrorClass.TOKEN_UNAVAILABLE:
         state += f" In that attempt {_NO_OAUTH2_TOKEN_TEXT}."
-    if context.is_subscription_removed:
-        return state, "Nothing more: its subscription is removed, so it cannot be replayed."
-    if context.is_erased:
-        return state, "Nothing more: its payload is erased, so it cannot be replayed."
+    if context.is_subscription_removed or context.is_erased:
+        gone = "subscription is removed" if context.is_subscription_removed else "payload is erased"
+        return state, f"Nothing more: its {gone}, so it cannot be replayed."
     if delivery.is_failed_test:
         return state, "Nothing more, unless it is replayed: a test has one attempt."
+    if delivery.is_discarded:
+        return state, "Nothing more: it has expired, and bulk replays skip it."
     return state, "It stays a dead letter until it is replayed or discarded."
 
 

@@ -52,7 +52,7 @@ class Reason:
     Attributes:
         detail: what health says while the reason applies, followed by ``advice``. Customers see
             both, unless the reason ``is_ours``.
-        alert: the kind of alert that opens if the reason persists.
+        alert: the kind of alert that opens if the reason persists. Empty if none does.
         stops: True if nothing can be sent while the reason applies, False if it only causes delay.
         label: an error class's name in lists. The API, exports and tooltips show its code.
         operator_text: why a delivery was released or, if ``end`` is the DLQ, is a dead letter.
@@ -471,7 +471,7 @@ _ALL_REASONS: Final = (
         whose=ResponsibleParty.NOBODY,
         source=WhereDetected.FAILURE,
         end=EffectOnDelivery.DLQ,
-        alert="dlq.growing",
+        alert="",
         label="The payload was erased",
         operator_text="Its payload was erased, so there is nothing to send",
         blame=("Us", "The payloads were erased."),
@@ -485,7 +485,7 @@ _ALL_REASONS: Final = (
         whose=ResponsibleParty.NOBODY,
         source=WhereDetected.FAILURE,
         end=EffectOnDelivery.DLQ,
-        alert="dlq.growing",
+        alert="",
         label="The subscription was removed",
         operator_text="Its subscription was removed, so there is nowhere to send it",
         blame=("Settings", "The subscription was removed."),

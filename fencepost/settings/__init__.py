@@ -299,6 +299,12 @@ class Settings:
         default=str(DEFAULT_RETENTION.days),
         unit="days",
     )
+    dead_letter_retention_days: int | None = declare_setting(
+        read.integer_parser(1, 3650),
+        "days until a dead letter [expires](../guides/maintenance.md#retention): it is discarded,"
+        " and later deleted like any finished delivery",
+        shown="forever",
+    )
     rebuild_indexes: bool = declare_setting(
         read.parse_bool,
         "`0` keeps workers from [rebuilding indexes](../guides/maintenance.md#disk-space)",

@@ -7,7 +7,11 @@ CREATE VIEW webhook_down_endpoints AS
     down_since,
     probed_at
    FROM webhook_incidents i
-  WHERE ((closed_at IS NULL) AND (down_since >= COALESCE(GREATEST(last_success_at, resumed_at), '-infinity'::timestamp with time zone)) AND ( SELECT ((s.retry_preset = 'three-days'::text) AND (NOT s.ordered) AND (s.state = 'active'::text) AND (s.removed_at IS NULL) AND ((s.resumed_at > i.down_since) IS NOT TRUE) AND (( SELECT n.paused_reason
+  WHERE ((closed_at IS NULL) AND (down_since >= COALESCE(resumed_at, '-infinity'::timestamp with time zone)) AND
+        CASE
+            WHEN (down_since = rests_since) THEN (rests_until > fencepost_now())
+            ELSE (down_since >= COALESCE(last_success_at, '-infinity'::timestamp with time zone))
+        END AND ( SELECT ((s.retry_preset = 'three-days'::text) AND (s.ordered IS FALSE) AND (s.state = 'active'::text) AND (s.removed_at IS NULL) AND ((s.resumed_at > i.down_since) IS NOT TRUE) AND (( SELECT n.paused_reason
                    FROM webhook_tenants n
                   WHERE (n.id = s.tenant)) IS NULL))
            FROM webhook_subscriptions s

@@ -37,6 +37,7 @@ CREATE TABLE webhook_receipts (
 );
 ALTER TABLE ONLY webhook_receipts
     ADD CONSTRAINT webhook_receipts_pkey PRIMARY KEY (tenant, id);
+GRANT SELECT ON TABLE webhook_receipts TO fencepost_worker;
 
 
 -- On the source: deliveries that left unfinished. Their trail stays, and `fencepost verify` must not miss them.

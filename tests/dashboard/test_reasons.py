@@ -72,7 +72,8 @@ def test_every_reason_that_the_worker_reports_is_defined():
     released = set(reasons_in_the_worker())
     assert {"key_unavailable", "locked", "local_error", "stalled"} <= released
     assert {*released, *prepare.RETRY_DELAY_BY_RELEASE_REASON, *ErrorClass} <= REASON_BY_CODE.keys()
-    assert {each.alert for each in REASON_BY_CODE.values()} <= set(AlertKind)
+    silent = {code for code, each in REASON_BY_CODE.items() if each.alert not in set(AlertKind)}
+    assert silent == {"payload_erased", "subscription_removed"}
 
 
 def test_crash_suspect_is_the_only_sender_fault_that_uses_attempts():
@@ -344,7 +345,7 @@ def test_lasting_reason_opens_an_alert(case):
         assert "FencepostNoWorker" in rules
         return
     summaries = [each.summary for each in seen.alerts if each.kind == reason.alert]
-    assert summaries
+    assert bool(summaries) == bool(reason.alert)
     if reason.alert in {AlertKind.DELIVERIES_BLOCKED, AlertKind.SUBSCRIPTION_FAILING}:
         assert any(reason.detail in each for each in summaries)
 

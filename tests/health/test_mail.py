@@ -34,6 +34,7 @@ from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import resume_subscription, turn_off_subscription
 from fencepost.store.health import alerts, mail
+from fencepost.store.health.excuses import withdraw_failures
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
 from fencepost.store.sending.holds import add_hold
 from fencepost.store.sending.settlements import pause_after_410_gone
@@ -311,7 +312,7 @@ def test_dead_letter_on_hold_is_mailed_after_the_release(db, at, erp):
 def test_dead_letter_of_our_outage_is_not_mailed(db, at, erp):
     exhaust(db, erp)
     roll(db)
-    db.execute("UPDATE webhook_incidents SET excused_at = last_failure_at")
+    withdraw_failures(db, [erp])
     assert at(HOUR) == []
 
 

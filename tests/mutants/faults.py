@@ -377,7 +377,7 @@ FAULTS: Final = [
     Fault(
         "an incident does not record who discarded",
         "fencepost/store/health/tracking.py",
-        "    _add_discard_steps(conn, discards)\n",
+        "        _add_discard_steps(conn, discards)\n",
         "",
         (_ACCOUNT,),
     ),

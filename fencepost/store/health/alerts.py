@@ -96,6 +96,13 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     return readings
 
 
+def count_recent_dead_letters(conn: Connection[Any]) -> float:
+    """Return what ``dlq.growing`` measures, also below its threshold."""
+    params = _rule_query_params(AlertKind.DLQ_GROWING) | {"least": 0}
+    ((_, count, _),) = conn.execute(_SQL.check_dlq_growing, params)
+    return float(count)
+
+
 def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdBreach]:
     """Return the nodes' problems and the forgotten holds that this node has to alert on.
 

@@ -10,11 +10,17 @@ SELECT e.at IS NULL OR e.at > fencepost_now() OR fencepost_now() - e.at >= %(int
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
 -- name: check_dlq_growing
--- Count the recent dead letters that have not been replayed or discarded.
+-- Count the recent dead letters that have not been replayed or discarded, and can still be sent.
 -- The note is 'or more' if the count reached its limit.
 SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
        CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
-  FROM (SELECT d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)} AS counts
+  FROM (SELECT d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)}
+               AND NOT EXISTS (SELECT FROM webhook_subscriptions s
+                                WHERE s.id = d.subscription_id AND s.removed_at IS NOT NULL)
+               -- Usually no event is erased, so checking that first saves the lookups.
+               AND (SELECT true FROM webhook_events e
+                     WHERE (SELECT true FROM webhook_events WHERE erased_at IS NOT NULL LIMIT 1)
+                       AND e.id = d.event_id AND e.erased_at IS NOT NULL) IS NULL AS counts
           FROM webhook_deliveries d
          WHERE d.dead_at >= fencepost_now() - %(death_window)s
          ORDER BY d.dead_at DESC
