@@ -236,10 +236,7 @@ def _published_event_json(published: Published) -> shapes.Published:
 
 
 def refuse_delivery_loop() -> None:
-    """Reject requests from this installation's own workers, which would loop forever.
-
-    The status is 403, so the delivery is dead-lettered without retries.
-    """
+    """Reject requests from this installation's own workers, which would loop forever."""
     names = (
         process_services().settings.conventions.header_names.delivery,
         DEFAULT_CONVENTIONS.header_names.delivery,

@@ -102,11 +102,12 @@ def index() -> Response:
 
 
 def _delivery_settings_to_document() -> tuple[
-    list[signing.SignatureFormat], set[str | None], Sequence[str]
+    list[signing.SignatureFormat], dict[str | None, Sequence[int]], Sequence[str]
 ]:
     """Return the signature formats, retry presets and header templates to document for the user.
 
     They cover what the customer uses or can choose. The most used signature format is first.
+    Each preset comes with its most used ``retry_statuses``.
     """
     conventions = process_services().settings.conventions
     header_templates: Sequence[str] = conventions.header_templates
@@ -120,7 +121,9 @@ def _delivery_settings_to_document() -> tuple[
         signing.signature_format_from_fields(conventions.fill_signature_defaults(each))
         for each in scheme_fields
     ]
-    presets: set[str | None] = {conventions.retry_preset}
+    presets: dict[str | None, Sequence[int]] = {
+        conventions.retry_preset: conventions.retry_statuses
+    }
     if "actor" in g and g.actor.tenant:
         subscriptions = list_subscriptions(
             current_request_connection(), tenant=g.actor.tenant, limit=200
@@ -128,7 +131,10 @@ def _delivery_settings_to_document() -> tuple[
         signatures[:0] = (
             each for each, _ in Counter(one.signature_format for one in subscriptions).most_common()
         )
-        presets.update(one.retry_preset for one in subscriptions)
+        for preset in {one.retry_preset for one in subscriptions}:
+            presets[preset] = mode(
+                one.retry_statuses for one in subscriptions if one.retry_preset == preset
+            )
         if subscriptions:
             header_templates = mode(one.header_templates for one in subscriptions)
     _, *others = dict.fromkeys(replace(one, with_standard=False) for one in signatures)

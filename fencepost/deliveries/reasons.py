@@ -32,6 +32,7 @@ class EffectOnDelivery(StrEnum):
 
     SCHEDULE = "is retried until its schedule ends"
     DLQ = "goes to the DLQ"
+    BY_STATUS = "goes to the DLQ, unless its status is retried"
     FIX = "waits, and uses no attempts"
     ITSELF = "waits briefly; counts after a minute"
 
@@ -134,7 +135,7 @@ _ALL_REASONS: Final = (
         "http_4xx",
         "the endpoint rejects requests",
         "read its log",
-        end=EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.BY_STATUS,
         label="The endpoint rejected the request",
         customer_text="Your server refused the request",
         customer_advice=(
@@ -145,7 +146,7 @@ _ALL_REASONS: Final = (
         "redirect",
         "the endpoint redirects elsewhere",
         "use the final URL",
-        end=EffectOnDelivery.DLQ,
+        end=EffectOnDelivery.BY_STATUS,
         label="The endpoint redirects elsewhere",
         customer_text="Your server answered with a redirect",
         customer_advice="We do not follow redirects. Give the endpoint the final URL.",

@@ -23,6 +23,8 @@ MAX_RETRY_AFTER: Final = timedelta(hours=24)
 MAX_LOCAL_ERROR_DELAY: Final = timedelta(seconds=100)  # after a failure on our side
 SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
+ENDPOINT_STATUSES: Final = (301, 302, 303, 307, 308, 401, 403, 404, 405)
+"""Answers that mostly come from a proxy or a wrong setting, and say nothing about the event."""
 # A request with one of these errors cannot be sent, and a retry would fail in the same way.
 _NEVER_SENDABLE_ERRORS: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
 MAX_ERROR_TEXT_LENGTH: Final = 500
@@ -228,6 +230,16 @@ class SuccessCriteria:
         if self.says_failed and reply.status in SUCCESS_STATUSES and self.says_failed(reply.body):
             return "its body reports a failure"
         return None
+
+
+def further_retry_statuses(options: SendingOptions, event_type: str) -> Collection[int]:
+    """Return those of a subscription's ``retry_statuses`` that apply to an event.
+
+    A working endpoint may well answer 404 to a notice, which it never asked for.
+    """
+    if options.retry_preset == "three-days" and event_type.startswith("fencepost.endpoint."):
+        return set(options.retry_statuses).difference(ENDPOINT_STATUSES)
+    return options.retry_statuses
 
 
 def classify_attempt_result(

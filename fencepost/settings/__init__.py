@@ -379,6 +379,12 @@ class Settings:
         "their retries: `three-days`, or `standard-webhooks`, which also retries 4xx",
         default=DEFAULT_CONVENTIONS.retry_preset,
     )
+    retry_statuses: tuple[int, ...] = declare_setting(
+        read.parse_failure_statuses,
+        "further statuses that they retry under `three-days`, unless `ordered`; comma-separated",
+        default="",
+        shown="none",
+    )
     endpoint_notices: bool = declare_setting(
         read.parse_bool, "`0` sends tenants' endpoints no notices about their others", default="1"
     )
@@ -707,6 +713,7 @@ def _build_webhook_header_settings(get: Callable[[str], Any]) -> InstallationCon
         get("header_templates") or (),
         get("off_when_gone"),
         get("http_method"),
+        get("retry_statuses") or (),
     )
 
 

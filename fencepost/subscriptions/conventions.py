@@ -48,6 +48,7 @@ class InstallationConventions:
     header_templates: tuple[str, ...] = ()
     off_when_gone: bool = False
     http_method: str = "POST"
+    retry_statuses: tuple[int, ...] = ()
 
     @property
     def non_default_send_settings(self) -> dict[str, object]:

@@ -35,6 +35,9 @@ def for_new(fields: Mapping[str, Any], conventions: InstallationConventions) -> 
     for name, option in _OPTIONS.items():
         is_exempt = any(map(fields.get, option.unless)) or (is_service and option.not_for_chat)
         defaults[name] = option.default if is_exempt else getattr(conventions, name)
+    is_three_days = fields.get("retry_preset", defaults["retry_preset"]) == "three-days"
+    statuses = defaults["retry_statuses"] if is_three_days else ()
+    defaults["retry_statuses"] = tuple(each for each in statuses if not _names_status(fields, each))
     return defaults
 
 
@@ -58,6 +61,8 @@ def fill(
         option = _OPTIONS[name]
         if name in fields:
             wants_default = option.asks_for_default(fields[name])
+        elif old and name == "retry_statuses":
+            wants_default = _has_default_statuses(old, conventions)
         else:
             wants_default = old is None or (becomes_chat and option.not_for_chat)
         if wants_default:
@@ -99,6 +104,11 @@ def keep_stored(
         )
         if is_set and not is_exempt and not was_exempt:
             kept[name] = getattr(old, name)
+    # Kept statuses stand in for the setting, so that they too yield to the entry's other options.
+    statuses = kept.pop("retry_statuses", None)
+    keeps_statuses = statuses is not None and "retry_statuses" not in fields
+    if keeps_statuses and not _has_default_statuses(old, conventions):
+        conventions = replace(conventions, retry_statuses=tuple(old.retry_statuses))
     if _keeps_signature(fields, conventions, old):
         signature = {
             name: getattr(old, name) for name in _signature_to_keep(fields, conventions, old)
@@ -141,7 +151,7 @@ def to_spell_out(
     values = {name: getattr(sub, name) for name in _OPTIONS}
     if conventions is None:
         return _whole_signature(sub) | values
-    here = for_new(fields, conventions)
+    here = for_new({**fields, **values}, conventions)
     built_in = for_new(fields, DEFAULT_CONVENTIONS)
     needed = {
         name: value for name, value in values.items() if not value == here[name] == built_in[name]
@@ -162,6 +172,17 @@ def _whole_signature(sub: SubscriptionOptions) -> dict[str, Any]:
     if sub.signature_format.header == DEFAULT_SIGNATURE_HEADER:  # or a prefix would rename it
         fields["signature_header"] = DEFAULT_SIGNATURE_HEADER
     return fields
+
+
+def _has_default_statuses(sub: SubscriptionOptions, conventions: InstallationConventions) -> bool:
+    """Return whether ``retry_statuses`` is the default, which follows changes of other options."""
+    fields = {name: getattr(sub, name) for name in OPTIONS_BY_NAME}
+    return set(sub.retry_statuses) == set(for_new(fields, conventions)["retry_statuses"])
+
+
+def _names_status(fields: Mapping[str, Any], status: int) -> bool:
+    lists = (fields.get("no_retry_statuses"), fields.get("success_statuses"))
+    return any(isinstance(each, list | tuple) and status in each for each in lists)
 
 
 def _is_chat(fields: Mapping[str, Any]) -> bool:

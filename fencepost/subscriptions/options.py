@@ -400,6 +400,7 @@ class SendingOptions:
     )] = 3600.0
     retry_statuses: Annotated[Sequence[int], OptionDefinition(
         HttpStatusSetType(FAILURE_STATUS), "Further HTTP statuses to retry.", flag="--retry-status",
+        has_setting=True, unless=("ordered",),
     )] = ()
     no_retry_statuses: Annotated[Sequence[int], OptionDefinition(
         HttpStatusSetType(FAILURE_STATUS), "HTTP statuses not to retry.", flag="--no-retry-status",

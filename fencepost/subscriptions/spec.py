@@ -135,9 +135,10 @@ def parse_subscription_change(
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
-    values = defaults.fill(
-        _check_field_names(fields, WRITABLE_FIELDS), conventions, current.options
-    )
+    values = _check_field_names(fields, WRITABLE_FIELDS)
+    if any(values.get(field) not in (None, getattr(current, field)) for field in BACKOFF_FIELDS):
+        values = {"retry_preset": None, **values}
+    values = defaults.fill(values, conventions, current.options)
     name = _parse_subscription_name(values["name"]) if "name" in values else current.name
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
     tenant_rules = rules.for_subscription_tenant(tenant)
@@ -244,12 +245,6 @@ def _parse_options(
         old,
         **{name: parse_option(name, values[name]) for name in OPTIONS_BY_NAME if name in values},
     )
-    preset = new.retry_preset
-    clears_preset = "retry_preset" not in values and any(
-        values.get(field) not in (None, getattr(old, field)) for field in BACKOFF_FIELDS
-    )
-    if clears_preset:
-        preset = None
     if new.backoff_cap_seconds < new.backoff_base_seconds:
         raise InvalidInputError(
             "backoff_cap_seconds", "backoff_cap_seconds must not be less than backoff_base_seconds"
@@ -265,8 +260,7 @@ def _parse_options(
     return replace(
         new,
         transform_content_type=_content_type_of_transform(values, new),
-        max_attempts=_resolve_max_attempts(values, old, preset),
-        retry_preset=preset,
+        max_attempts=_resolve_max_attempts(values, old, new.retry_preset),
         tenant=_parse_tenant_change(values.get("tenant", old.tenant), old.tenant),
     )
 

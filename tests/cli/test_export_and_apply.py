@@ -22,7 +22,12 @@ pytestmark = pytest.mark.slow
 
 INSTALLATIONS = (
     {},
-    {"header_prefix": "X-Shop-", "signature_scheme": "github", "http_method": "PATCH"},
+    {
+        "header_prefix": "X-Shop-",
+        "signature_scheme": "github",
+        "http_method": "PATCH",
+        "retry_statuses": "300,404",
+    },
     {
         "signature_scheme": "custom",
         "signature_header": "X-Acme-Signature",
@@ -36,6 +41,7 @@ INSTALLATIONS = (
         "http_method": "PUT",
         "off_when_gone": True,
         "retry_preset": "standard-webhooks",
+        "retry_statuses": "401,404",
     },
 )
 SAMPLES = {

@@ -173,7 +173,7 @@ def ending(reason, lease):
     if reason.source is WhereDetected.RELEASE:
         return LeaseOutcome(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
     error = None if reason.code == "failed" else ErrorClass(reason.code)  # which leaves no trace
-    if reason.end is EffectOnDelivery.DLQ:
+    if reason.end in {EffectOnDelivery.DLQ, EffectOnDelivery.BY_STATUS}:
         return LeaseOutcome(lease, State.LEASED, Cause.REFUSE, error=error, reason=error)
     status = 503 if error is ErrorClass.HTTP_5XX else None
     return LeaseOutcome(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), status, error=error)
