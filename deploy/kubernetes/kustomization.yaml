@@ -15,5 +15,7 @@ configMapGenerator:
       - FENCEPOST_SCHEMA=webhooks
       # Give each environment its own name, so that a copy of the database sends nothing.
       - FENCEPOST_ENVIRONMENT=production
+      # New subscriptions also retry the answers that a customer's proxy gives during a deploy.
+      - FENCEPOST_RETRY_STATUSES=301,302,303,307,308,401,403,404,405
       - FENCEPOST_LOG_FORMAT=json
       - FENCEPOST_TRUSTED_HOSTS=fencepost
