@@ -141,6 +141,7 @@ def _check_single_database(
     yield from workers.check_worker_headers_match(conn, settings)
     yield from sending.check_rows_database_refused(conn)
     yield from sending.check_outbound_connectivity(conn)
+    yield from sending.check_retry_statuses(conn, settings)
     yield from sending.check_unsent_mail(conn)
     yield from sending.check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # the configuration is the same on every node, so check it once

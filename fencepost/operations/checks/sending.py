@@ -8,6 +8,7 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost.deliveries.reasons import REASON_BY_CODE
+from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
 from fencepost.operations.checks.findings import (
@@ -23,7 +24,7 @@ from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.subscriptions.urls import check_url
-from fencepost.text import format_duration, format_timestamp
+from fencepost.text import format_count_with_noun, format_duration, format_timestamp
 
 
 def check_holds(status: DatabaseStatus) -> Iterator[DoctorFinding]:
@@ -110,6 +111,23 @@ def check_delivery_health(
             yield warning("subscriptions", message, advice)
     if not survey.found:
         yield ok("subscriptions", "none is failing or late")
+
+
+def check_retry_statuses(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
+    """Warn if events were lately given up after an answer that was about their endpoint."""
+    statuses = list(settings.retry_statuses or ENDPOINT_STATUSES)
+    if names := checks.list_subscriptions_not_retrying(conn, statuses):
+        yield warning(
+            "retries",
+            f"in the last week, {format_count_with_noun(len(names), 'subscription')} gave up events"
+            " after an answer that often comes from a proxy, such as 404:"
+            f" see {', '.join(names[:MAX_NAMES_PER_FINDING])}",
+            f"set FENCEPOST_RETRY_STATUSES={','.join(map(str, statuses))} for the dashboard and"
+            " for commands. Then give it to one stored subscription with"
+            " `fencepost subscription edit NAME --clear retry-statuses`, or to all that have no"
+            " statuses of their own with `fencepost export"
+            r" | sed 's/ retry_statuses: \[]/ retry_statuses: null/' | fencepost apply -f -`",
+        )
 
 
 def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
