@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from typing import Final, Self
 from urllib.parse import unquote_to_bytes, urlsplit
@@ -20,7 +20,17 @@ from fencepost.worker.transport.errors import WorkerSideError
 _MAX_TRACKED_TUNNEL_TARGETS: Final = 4096
 # The headers in which proxies explain a failed CONNECT. Proxy-Status is defined by RFC 9209.
 _PROXY_ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")
-_DNS_FAILURE_PATTERN: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
+_DNS_FAILURE_PATTERN: Final = re.compile(
+    r"failed to resolve|no such host|no ips resolved|: lookup |err_dns_fail|error=dns_"
+)
+# An error may quote the target, so no part of these patterns can match within a host's name.
+_PROXY_FAULT_PATTERN: Final = re.compile(
+    r"error=(proxy_internal_error|proxy_configuration_error|connection_limit_reached)"  # RFC 9209
+    r"|^err_(socket_failure|gateway_failure|icap_failure|shutting_down)"  # Squid
+    r"|^err_connect_fail 2[34]$|too many open files"  # ENFILE and EMFILE, in Squid and Smokescreen
+)
+# Squid and Smokescreen send these for their own faults, and for some targets.
+_UNEXPLAINED_ERRORS: Final = ("err_cannot_forward", "an unexpected error occurred")
 # The error text with which the Smokescreen proxy rejects a client that it does not know.
 _SMOKESCREEN_UNKNOWN_CLIENT: Final = "client role cannot be determined"
 # Tinyproxy's response to a client that it does not allow.
@@ -112,8 +122,16 @@ class ProxyResponseClassifier:
             self._tunnel_count_at_failure.pop(target, None)
             return None
         error_text = next(filter(None, map(header, _PROXY_ERROR_HEADERS)), "")
-        if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
+        is_overloaded = (
+            status == HTTPStatus.TOO_MANY_REQUESTS
+            or (header("retry-after") and not error_text)  # Smokescreen's concurrency limit
+            or header("x-envoy-overloaded")
+            or raw.endswith(b"envoy overloaded")
+        )
+        if is_overloaded:
             raise make_proxy_failure_error(f"is overloaded ({status})")
+        if fault := _PROXY_FAULT_PATTERN.search(error_text):
+            raise make_proxy_failure_error(f"reports a fault of its own ({status}, {fault[0]})")
         is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in error_text or (
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
         )
@@ -128,6 +146,9 @@ class ProxyResponseClassifier:
             return AddressConnectFailure(
                 f"the proxy could not resolve it ({status})", ErrorClass.DNS, says
             )
+        if error_text.startswith(_UNEXPLAINED_ERRORS):
+            failure = self._classify_ambiguous_response(target, f"has failed ({status})", status)
+            return replace(failure, says=says)
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
         return AddressConnectFailure(f"the proxy {verb} it ({status})", says=says)
 

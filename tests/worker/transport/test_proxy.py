@@ -129,6 +129,7 @@ def answer(status, *headers):
 
 SMOKESCREEN = "X-Smokescreen-Error: "
 DENIED = f"{SMOKESCREEN}Egress proxying is denied to host 'a.test:80': "
+UNEXPECTED = f"{SMOKESCREEN}An unexpected error occurred: "
 CHALLENGE = answer(
     407, 'Proxy-Authenticate: Basic realm="a"', "X-Squid-Error: ERR_CACHE_ACCESS_DENIED 0"
 )
@@ -149,6 +150,24 @@ ANSWERS = [
     (answer(503, "server: envoy"), "connect", "not reach it (503)"),
     (answer(503, "x-envoy-overloaded: true"), "local_error", "overloaded"),
     (answer(502, "Proxy-Status: a; error=dns_error"), "dns", "not resolve it (502)"),
+    (answer(503, "Retry-After: 1") + b"Proxy overloaded.", "local_error", "overloaded"),
+    (answer(503, "server: envoy") + b"envoy overloaded", "local_error", "overloaded"),
+    (answer(502, f"{SMOKESCREEN}socket: too many open files"), "local_error", "its own"),
+    (answer(504, f"{SMOKESCREEN}Timed out: lookup a.test: i/o timeout"), "dns", "not resolve"),
+    (answer(500, f"{UNEXPECTED}no IPs resolved"), "dns", "not resolve"),
+    (answer(500, f"{UNEXPECTED}no context"), "local_error", "has failed"),
+    (answer(407, DENIED.replace("a.test", "err_shutting_down.test")), "connect", "refuses"),
+    (answer(500, "X-Squid-Error: ERR_SOCKET_FAILURE 12"), "local_error", "its own"),
+    (answer(503, "X-Squid-Error: ERR_CONNECT_FAIL 24"), "local_error", "its own"),
+    (answer(503, "X-Squid-Error: ERR_CANNOT_FORWARD 0"), "local_error", "has failed"),
+    (answer(500, "Proxy-Status: a; error=proxy_internal_error"), "local_error", "its own"),
+    (answer(500, "Proxy-Status: a; error=proxy_configuration_error"), "local_error", "its own"),
+    (answer(503, "Proxy-Status: a; error=connection_limit_reached"), "local_error", "its own"),
+    (
+        answer(503, "Retry-After: 9", "Proxy-Status: a; error=destination_unavailable"),
+        "connect",
+        "not reach",
+    ),
 ]
 
 
@@ -177,7 +196,7 @@ def test_a_login_that_the_proxy_repeats_is_masked(make_client, serve):
         assert text.endswith("basic *** (dana:***) is denied")
 
 
-@pytest.mark.parametrize("denial", [CHALLENGE, b""])
+@pytest.mark.parametrize("denial", [CHALLENGE, b"", answer(500, UNEXPECTED)])
 def test_proxy_denial_counts_against_the_target_once_another_succeeds(make_client, serve, denial):
     def play(peer):
         is_allowed = b"allowed.test" in peer.read_some(4096)
