@@ -232,6 +232,8 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
 def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -> None:
     if action.state != "DRAFT":
         action = _show_replay_progress(db, action)
+    for hold in ops.holds.list_standing_holds(db):
+        print_to_stderr(f"Sending of {hold.subject} is on hold. Such events wait for its release.")
     if as_json:
         from fencepost.shapes.convert import bulk_replay_json
 
@@ -242,7 +244,7 @@ def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -
         remaining_label = "not sent" if action.state == "CANCELLED" else "to go"
         click.echo(
             f"replay {action.id}: {action.state}, {action.requeued}"
-            f" sent{_word_again_unless_backfill(action)},"
+            f" queued{_word_again_unless_backfill(action)},"
             f" {action.skipped} skipped, {action.remaining} {remaining_label}"
         )
 
@@ -304,7 +306,7 @@ def _show_replay_progress(db: Session, started: Replay) -> Replay:
     sleeper = threading.Event()
     last_state = started.state
     with _show_bulk_action_progress(
-        started, f"Sending{_word_again_unless_backfill(started)}"
+        started, f"Queuing{_word_again_unless_backfill(started)}"
     ) as show:
         while True:
             action = ops.bulk.get_merged_action(db, Replay, started.id)

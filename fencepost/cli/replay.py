@@ -39,7 +39,7 @@ def list_(limit: int, *, as_json: bool) -> None:
 
         print_json({"data": [bulk_replay_json(each) for each in replays]})
         return
-    columns = ("id", "state", "left", "sent", "delivered", "failed", "started", "reason")
+    columns = ("id", "state", "left", "queued", "delivered", "failed", "started", "reason")
     tenants = [each.tenant or ", ".join(each.filter.get("tenant", ())) or None for each in replays]
     print_table_with_tenant_column(columns, [_replay_table_row(each) for each in replays], tenants)
     for each in replays:

@@ -75,9 +75,9 @@ def test_replay_requeues_only_matching_dead_letters(fencepost: Commands, records
     records.dead(shop.id, 5)
     records.dead(other.id, 2)
     done = fencepost.run("dlq", "replay", "--subscription", "shop", "--yes", "--reason", "repaired")
-    assert "DONE, 5 sent again, 0 skipped, 0 to go" in done.stdout
+    assert "DONE, 5 queued again, 0 skipped, 0 to go" in done.stdout
     assert "5 dead letters match" in done.stderr
-    assert "Sending again: 5 of 5" in done.stderr
+    assert "Queuing again: 5 of 5" in done.stderr
     assert counts(records) == {"RETRIED": 5, "DLQ": 2}
     assert records.value("SELECT reason FROM webhook_replays") == "repaired"
 
@@ -154,7 +154,7 @@ def test_replay_command_reports_a_concurrent_pause_resume_and_cancel(
     monkeypatch.setattr(operations.bulk, "is_replay_awaiting_worker", meanwhile)
     done = fencepost.run("dlq", "replay", "--yes")
     assert done.stderr.index("was paused") < done.stderr.index("was resumed")
-    assert "CANCELLED, 0 sent again, 0 skipped, 2 not sent" in done.stdout
+    assert "CANCELLED, 0 queued again, 0 skipped, 2 not sent" in done.stdout
 
 
 def test_a_replay_is_listed_paused_resumed_and_cancelled(fencepost, records):
@@ -318,3 +318,16 @@ def test_empty_period_is_named_with_one_that_selects_its_day(fencepost, records,
         assert "period is empty" not in advised.stderr
     assert json.loads(advised.stdout)["eligible"] == 4
     assert "period is empty" in fencepost.run("dlq", "list", "--from", "2999-01-01").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("worker")
+@pytest.mark.parametrize("command", ["dlq replay", "subscription backfill new --from -1h"])
+def test_events_on_hold_are_not_reported_as_sent(fencepost, records, command):
+    records.dead(records.subscription("shop").id, 3)
+    records.subscription("new")
+    fencepost.run("hold", "start", "--reason", "wrong totals")
+    done = fencepost.run(*command.split(), "--yes")
+    assert "3 queued" in done.stdout
+    assert "sent" not in done.stdout
+    assert "all events is on hold" in done.stderr
