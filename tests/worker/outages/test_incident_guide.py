@@ -1,6 +1,7 @@
 """Runs the commands of the incident guide's three scenarios against simulated outages."""
 
 import os
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
+from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME
 from support.commands import Terminal, steps
 from support.manual import INCIDENT_STORIES, guide
 from support.outages import HOUR, OK, UNAVAILABLE
@@ -32,17 +34,40 @@ def follow(receivers, environ, tmp_path):
     return follow
 
 
+def customers_in(output):
+    return sorted(re.findall(r"\bt\d\b", output))
+
+
 def test_guide_commands_work_during_a_receivers_outage(receivers, follow):
-    during, after = STORIES["Their outage"]
-    receivers.add(tenant="globex")
+    during, after, _ = STORIES["Their outage"]
+    events = []
+    for tenant, name in (("globex", "t0"), ("acme", "t1")):
+        receivers.add(name=name, tenant=tenant)
+        events += receivers.publish(5, "invoice.paid", tenant)
     receivers.answer(UNAVAILABLE)
-    events = receivers.publish(5, "invoice.paid", "globex")
     receivers.run(140)
-    follow(*during)
+    assert set(customers_in(follow(*during))) == {"t0"}
     receivers.answer(OK)
     receivers.run(160)
-    follow(*after)
+    assert customers_in(follow(*after)) == ["t0"]
     assert receivers.arrivals.keys() == set(events)
+
+
+@pytest.mark.parametrize("takes_advice", [False, True])
+def test_an_ordered_endpoint_keeps_its_events_only_with_the_guides_advice(
+    receivers, follow, takes_advice
+):
+    schedule = {name: OPTIONS_BY_NAME[name].default for name in ("retry_preset", *BACKOFF_FIELDS)}
+    receivers.add(name="ledger", tenant="globex", ordered=True, **schedule)
+    if takes_advice:
+        follow(*STORIES["Their outage"][-1])
+    receivers.answer(UNAVAILABLE)
+    first = receivers.publish(1, "invoice.paid", "globex")
+    receivers.run(240, every=5)
+    second = receivers.publish(1, "invoice.paid", "globex")
+    receivers.answer(OK)
+    receivers.run(540, every=60)
+    assert list(receivers.arrivals) == (first + second if takes_advice else second)
 
 
 def test_guide_commands_work_during_a_proxy_outage(receivers, follow):
@@ -56,7 +81,7 @@ def test_guide_commands_work_during_a_proxy_outage(receivers, follow):
     assert "it is ours" in follow(*during)
     receivers.answer(replace(OK, detail={"proxy": True}))
     receivers.run(120)
-    follow(*after)
+    assert customers_in(follow(*after)) == [f"t{n}" for n in range(5)]
     assert receivers.arrivals.keys() == set(events)
 
 
@@ -81,3 +106,29 @@ def test_guide_commands_hold_and_discard_the_events_of_a_bad_deploy(receivers, f
     follow(*release)
     receivers.run(40)
     assert receivers.arrivals.keys() == {*older, *others, *newer}
+
+
+def test_guide_lists_only_the_customers_who_got_a_wrong_event(receivers, follow):
+    hold, *later_steps = STORIES["A bad deploy"]
+    tenants = [f"t{n}" for n in range(4)]
+
+    def publish_for(chosen, type_="invoice.paid"):
+        for tenant in chosen:
+            receivers.publish(1, type_, tenant)
+        receivers.run(20)
+
+    for tenant in tenants:
+        receivers.add(tenant=tenant)
+    publish_for(tenants)
+    deployed_at = receivers.simulation.now.isoformat()
+    publish_for(tenants[:2])
+    publish_for(tenants, "user.created")
+    follow(*hold)
+    publish_for(tenants)
+    script = "\n".join(commands.strip() for commands, _ in later_steps)
+    script = script.replace("2026-11-30T16:50Z", deployed_at)
+    script = script.replace("2026-11-30T17:10Z", receivers.simulation.now.isoformat())
+    repair, listing = script.rsplit("\n", 1)
+    follow(repair, "")
+    publish_for(tenants)
+    assert customers_in(follow(listing, "")) == tenants[:2]
