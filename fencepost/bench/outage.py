@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -22,10 +22,20 @@ from fencepost.bench.database import BenchmarkDatabase, running_workers, tempora
 from fencepost.bench.measure import DeliveriesStalledError
 from fencepost.bench.plan import DEFAULT_EVENTS_PER_SECOND, BenchmarkPlan
 from fencepost.bench.receivers import RecordingReceiver, recording_receiver
+from fencepost.bench.responder import FAILURE_RESPONSE_HEAD
 from fencepost.bench.results import LatencyPercentiles
+from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_value
 
+_DEAD_LABELS: Final = {
+    "requests_per_event": "requests per event",
+    "fewest_requests": "fewest requests for an event",
+    "shortest_hours": "shortest time to a last request, hours",
+    "wal_mb": "WAL, MB",
+    "postgres_seconds": "PostgreSQL's CPU, s",
+    "idle_postgres_seconds": "PostgreSQL's CPU without events, s",
+}
 _CROWD_LABELS: Final = {
     "alone_ms": "the others' p99 alone, ms",
     "outage_ms": "their p99 in the whole outage, ms",
@@ -33,14 +43,8 @@ _CROWD_LABELS: Final = {
     "requests_per_event": "requests per failing event",
 }
 FIGURE_LABELS: Final = {
-    "dead": {
-        "requests_per_event": "requests per event",
-        "fewest_requests": "fewest requests for an event",
-        "shortest_hours": "shortest time to a last request, hours",
-        "wal_mb": "WAL, MB",
-        "postgres_seconds": "PostgreSQL's CPU, s",
-        "idle_postgres_seconds": "PostgreSQL's CPU without events, s",
-    },
+    "dead": _DEAD_LABELS,
+    "not-found": _DEAD_LABELS,
     "back": {
         "first_seconds": "until the first has arrived, s",
         "p50_seconds": "until 50% have arrived, s",
@@ -52,6 +56,7 @@ FIGURE_LABELS: Final = {
 }
 
 _SQL: Final = load_named_statements("bench.sql")
+_NOT_FOUND_HEAD: Final = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n"
 _HOUR: Final = 3600
 _ONSET_SECONDS: Final = 180
 _ONSET_STEP_DIVISOR: Final = 30
@@ -67,6 +72,7 @@ def measure_outage(
     """Run a scenario on a database of its own, and verify the data."""
     measures: dict[str, Callable[[BenchmarkDatabase, BenchmarkPlan], Figures]] = {
         "dead": _measure_dead,
+        "not-found": _measure_not_found,
         "back": _measure_back,
         "crowd": _measure_crowd,
         "hanging": partial(_measure_crowd, hangs=True),
@@ -78,9 +84,18 @@ def measure_outage(
     return figures
 
 
-def _measure_dead(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
+def _measure_not_found(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
+    """Measure a dead endpoint that answers 404, under the guides' setting."""
+    setting = {"FENCEPOST_RETRY_STATUSES": ",".join(map(str, ENDPOINT_STATUSES))}
+    return _measure_dead(replace(db, environ={**db.environ, **setting}), plan, _NOT_FOUND_HEAD)
+
+
+def _measure_dead(
+    db: BenchmarkDatabase, plan: BenchmarkPlan, failure_head: bytes = FAILURE_RESPONSE_HEAD
+) -> Figures:
     """Publish for an hour to an endpoint that never returns, until every event is given up."""
     with _one_endpoint_down(db, plan) as outage:
+        outage.receiver.failure_head = failure_head
         conn = outage.conn
         server = machine.postmaster_pid(next(conn.execute(_SQL.read_postgres_info))[0])
 

@@ -123,7 +123,7 @@ def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[RunningRece
 
 @dataclass(slots=True)
 class RecordingReceiver:
-    """A receiver that answers 503 while it is down, and what it got, by the events' numbers."""
+    """A receiver that fails while it is down, and what it got, by the events' numbers."""
 
     is_down: bool
     url: str = ""
@@ -131,7 +131,8 @@ class RecordingReceiver:
     requests: Counter[int] = field(default_factory=Counter)
     last_at: dict[int, float] = field(default_factory=dict)
     arrived_at: dict[int, float] = field(default_factory=dict)  # the first accepted request
-    hangs: bool = False  # instead of answering 503
+    failure_head: bytes = responder.FAILURE_RESPONSE_HEAD
+    hangs: bool = False  # instead of answering
 
     def answer(self, request: bytes) -> bytes:
         """Record a request and return its response."""
@@ -145,7 +146,7 @@ class RecordingReceiver:
         if is_down and self.hangs:
             return b""
         if is_down:
-            return responder.build_response(responder.FAILURE_RESPONSE_HEAD)
+            return responder.build_response(self.failure_head)
         return responder.build_response()
 
 

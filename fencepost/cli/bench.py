@@ -210,8 +210,9 @@ def bench_command(
     and expires as many events. It reports CPU, WAL and disk per event for each stage.
 
     `outage` runs alone, for several minutes a scenario. In `dead` an endpoint is down for three
-    days of a moved clock, and in `back` it returns after eight hours. `crowd` times healthy
-    endpoints while thousands answer 503, and `hanging` while thousands do not answer.
+    days of a moved clock, in `not-found` it answers 404 for as long, and in `back` it returns after
+    eight hours. `crowd` times healthy endpoints while thousands answer 503, and `hanging` while
+    thousands do not answer.
 
     Exits with 1 if the run violates an invariant.
     """

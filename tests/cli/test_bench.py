@@ -126,10 +126,11 @@ def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatc
     assert min(found["overload"].values()) > 0
 
 
-def test_the_outage_part_follows_a_dead_endpoint_for_three_days(bench):
-    options = ("--scenario=dead", "--deliveries=200", "--step=3600")
+@pytest.mark.parametrize("scenario", ["dead", "not-found"])
+def test_the_outage_part_follows_a_dead_endpoint_for_three_days(bench, scenario):
+    options = (f"--scenario={scenario}", "--deliveries=200", "--step=3600")
     found = json.loads(bench.run("bench", "--part=outage", *options, "--json").stdout)
-    dead = found["outage"]["dead"]
+    dead = found["outage"][scenario]
     assert 1 <= dead["fewest_requests"] < dead["requests_per_event"] < 3
     assert 72 <= dead["shortest_hours"] < 75
     assert dead["wal_mb"] > 0
