@@ -22,6 +22,7 @@ from fencepost.deliveries.retry import (
     SuccessCriteria,
     classify_attempt_result,
     format_status_with_phrase,
+    further_retry_statuses,
     parse_retry_after,
 )
 from fencepost.deliveries.states import Cause, State
@@ -339,7 +340,7 @@ def decide_attempt_outcome(
     token_statuses = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
     outcome = classify_attempt_result(
         reply,
-        retry_statuses=[*sealed.retry_statuses, *token_statuses],
+        retry_statuses=[*further_retry_statuses(sealed, claimed.event_type), *token_statuses],
         no_retry_statuses=sealed.no_retry_statuses,
         preset=sealed.retry_preset,
         success=success,
