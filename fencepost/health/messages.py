@@ -16,6 +16,7 @@ from fencepost.text import capitalize_first, format_count_with_noun, format_utc_
 
 _RESUME_ADVICE: Final = "Its events wait until you resume it."
 _RESEND_ADVICE: Final = "Open the endpoint's page to have what is missing sent again."
+DEAD_LETTERS_NOTE: Final = f"We have given up on at least one event. {_RESEND_ADVICE}"
 _STILL_TRYING: Final = "We are still trying to send what is missing."
 _RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
 _MAY_BE_OURS: Final = "We could not reach other endpoints either, so the cause may be on our side."

@@ -157,3 +157,10 @@ def test_rejected_notices_do_not_count_toward_a_pause():
     assert incident.pauses_at is None
     play(failures(7 * DAY), 7 * DAY, current=incident)
     assert incident.pauses_at == at(12 * DAY)
+
+
+@pytest.mark.parametrize(("status", "began_at"), [(503, at(3 * DAY)), (422, at(0))])
+def test_old_rejection_begins_an_incident_only_if_the_same_answer_follows(status, began_at):
+    old, *new = (each._replace(status=status) for each in failures(0, 3 * DAY, 3 * DAY + 60))
+    (incident,) = incidents([old._replace(status=422, is_rejected=True), *new], 3 * DAY + 60)
+    assert incident.began_at == began_at

@@ -327,6 +327,17 @@ def test_dead_letters_of_a_told_incident_get_no_message_of_their_own(db, at, erp
     assert at(4 * HOUR) == missed("1 event")
 
 
+def test_incident_names_its_first_loss_and_stands_for_only_one_day(db, at, inbox, erp):
+    for seconds in (0, 2 * MINUTE):
+        at(seconds)
+        exhaust(db, erp)
+    assert at(HOUR) == ["Your webhook endpoint erp keeps failing"]
+    assert "given up on at least one event" in " ".join(last_text(inbox).split())
+    assert at(3 * DAY) == []
+    exhaust(db, erp)
+    assert at(3 * DAY + HOUR) == missed("1 event")
+
+
 def test_dead_letter_waits_for_a_worker_with_a_mail_server(db, db_url, keyring, at, erp):
     lose(db, erp)
     pass_time(db, HOUR)

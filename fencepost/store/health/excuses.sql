@@ -43,9 +43,7 @@ WITH deleted AS (
     DELETE FROM webhook_incidents i
      WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
        AND i.told_at IS NULL AND (i.opened_at < i.failing_since) IS NOT TRUE AND i.paused_at IS NULL
-       AND (SELECT true FROM webhook_deliveries d
-             WHERE d.subscription_id = i.subscription_id AND d.dead_at >= i.began_at AND d.discarded_at IS NULL
-             ORDER BY d.dead_at LIMIT 1) IS NULL
+       AND NOT {has_dead_letters}
     RETURNING i.id
 ),
 relapses AS (

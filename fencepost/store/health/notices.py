@@ -20,6 +20,7 @@ from fencepost.health import incidents
 from fencepost.health.diagnosis import DOWN_NOTE
 from fencepost.health.incidents import HistoryStepKind, IncidentHistoryStep, PauseCause
 from fencepost.health.messages import (
+    DEAD_LETTERS_NOTE,
     MailItem,
     describe_failure,
     mail_topic_for_notice,
@@ -203,7 +204,8 @@ def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[
     return {
         id_: describe_failure(status, error, message, may_be_ours=may_be_ours)
         + (f" {DOWN_NOTE}" if is_down else "")
-        for id_, status, error, may_be_ours, is_down, message in rows
+        + (f" {DEAD_LETTERS_NOTE}" if has_dead_letters else "")
+        for id_, status, error, may_be_ours, is_down, has_dead_letters, message in rows
     }
 
 

@@ -137,8 +137,9 @@ SELECT * FROM untold
 -- name: untold_dead_letters_subquery
 -- Those that subscription s caused in due.period.
 -- The times of told incidents are cut out first, so that their dead letters are never read.
+-- An incident's first message stands for one day, and the message about its recovery for all of its time.
 SELECT d.*
-  FROM (SELECT range_agg(tstzrange(i.began_at, greatest(i.last_failure_at, coalesce(i.closed_at, 'infinity')), '[]'))
+  FROM (SELECT range_agg(tstzrange(i.began_at, greatest(i.began_at, {told_until}), '[]'))
                FILTER (WHERE i.told_at IS NOT NULL) AS told,
                range_agg(tstzrange(i.began_at, i.excused_at, '[]'))
                FILTER (WHERE i.excused_at >= i.began_at) AS excused
@@ -154,6 +155,10 @@ SELECT d.*
                AND NOT {is_own_type(d.event_type)}
                AND (d.last_status IS NULL AND d.dead_at <@ times.excused) IS NOT TRUE) IS TRUE
         ORDER BY d.dead_at LIMIT %(max_counted)s) d
+
+-- name: told_until
+least(greatest(i.last_failure_at, coalesce(i.closed_at, 'infinity')),
+      CASE WHEN i.recovered_at IS NULL THEN i.told_at + %(mail_every)s END)
 
 -- name: may_be_our_failure
 -- Whether other endpoints were tried, and none at all has answered, since the endpoint of incident i began to fail.
@@ -245,6 +250,7 @@ UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::
 -- name: read_last_failures
 SELECT i.id, i.status, i.cause, {may_be_our_failure} AS may_be_ours,
        (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id) AS is_down,
+       {has_dead_letters},
        (SELECT a.error_message FROM webhook_delivery_attempts a
          WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
   FROM webhook_incidents i WHERE i.id = ANY (%(ids)s::uuid[])

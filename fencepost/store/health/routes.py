@@ -16,7 +16,7 @@ from fencepost.models import ErrorClass
 from fencepost.store.health.excuses import withdraw_failures
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
-from fencepost.store.sending.early_retries import retry_current_failures
+from fencepost.store.sending.early_retries import probe, retry_current_failures
 
 _SQL = load_named_statements("health/routes.sql")
 
@@ -43,6 +43,10 @@ def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime
     stored |= {each.name: each for each in list_routes(conn)}
     current = {name: replace(each) for name, each in stored.items()}
     _add_outcomes(conn, batch, current)
+    for name, before in stored.items():
+        # Whoever began to fail while a route was silent may have failed because of it.
+        if current[name].connected_at != before.connected_at:
+            probe(conn, [each.subscription_id for each in _list_unanswered(conn, before)])
     if now:
         for route in current.values():
             _judge(conn, route, now)

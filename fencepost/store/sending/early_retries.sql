@@ -3,7 +3,7 @@
 -- name: sleeping_retries_subquery
 -- The retries of subscription o.id that are not due within a probe's interval, whether or not they are deferred.
 -- "wakes_at" is the earliest time that their Retry-After allows. If 0.5.0 did not record it, they keep their schedule.
-SELECT d.id, d.seq, d.attempt_count, d.due_at, a.created_at AS failed_at, w.wakes_at,
+SELECT d.id, d.seq, d.event_id, d.event_type, d.attempt_count, d.due_at, a.created_at AS failed_at, w.wakes_at,
        d.deferred_for = 'endpoint' AND d.next_attempt_at = d.deferred_until AS has_awaited_endpoint
   FROM (SELECT d.*, d.next_attempt_at AS due_at FROM webhook_deliveries d
          WHERE d.worker_id IS NULL AND d.subscription_id = o.id AND d.lane IN (0, 1)
@@ -47,11 +47,14 @@ SELECT d.id, d.seq, d.wakes_at
              WHERE a.delivery_id = d.id AND {is_brought_forward(a)})
 
 -- name: list_retries_to_probe_with
--- For each subscription, the retry that has waited longest, so that repeated probes take turns.
+-- For each subscription, the retry that has waited longest and can be sent, so that repeated probes take turns.
 SELECT d.id, d.seq, d.wakes_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
-       SELECT * FROM ({sleeping_retries_subquery}) d ORDER BY d.wakes_at > {soon}, d.failed_at LIMIT 1) d
+       SELECT * FROM ({sleeping_retries_subquery}) d
+        WHERE d.wakes_at <= {soon} AND NOT {is_type_on_hold(d.event_type)}
+          AND (SELECT e.erased_at FROM webhook_events e WHERE e.id = d.event_id) IS NULL
+        ORDER BY d.failed_at LIMIT 1) d
 
 -- name: list_retries_of_current_failures
 SELECT d.id, d.seq, d.wakes_at

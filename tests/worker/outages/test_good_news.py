@@ -95,6 +95,18 @@ def test_passed_test_or_edit_brings_one_probe(receivers, count, news):
     assert receivers.arrivals.keys() >= set(events)
 
 
+def test_probe_after_an_edit_is_no_event_on_hold(receivers):
+    sub = receivers.add()
+    fail_overnight(receivers, 1)
+    other = receivers.publish(1, "c.d")
+    receivers.run(HOUR, every=600)
+    receivers.hold("a.*")
+    receivers.answer(OK)
+    rotate_secret(receivers, sub)
+    receivers.run(20)
+    assert list(receivers.arrivals) == other
+
+
 def test_event_that_fails_among_successes_is_brought_forward_once(receivers):
     receivers.add()
     (bad,) = fail_overnight(receivers, 1)

@@ -231,3 +231,14 @@ def test_incident_with_a_dead_letter_outlasts_our_outage_and_blames_nobody(recei
         " WHERE opened_at IS NOT NULL"
     )
     assert incidents.fetchall() == [("t0", "degraded", None, None)]
+
+
+def test_first_answer_after_our_outage_moves_the_events_of_only_three_customers(receivers):
+    add_customers(receivers, 3)
+    receivers.answer(PROXY_503)
+    events = publish_to(receivers, range(3))
+    receivers.run(9 * 3600, every=3600)
+    receivers.answer(BY_PROXY)
+    events += publish_to(receivers, [0])
+    receivers.run(40)
+    assert receivers.arrivals.keys() == set(events)
