@@ -93,7 +93,7 @@ class CrashError(BaseException):
 
 
 class Simulation:
-    """Two stepped workers on a database of their own. Every action commits immediately.
+    """Stepped workers on a database of their own. Every action commits immediately.
 
     Args:
         url: the URL of a migrated, empty database.
@@ -101,6 +101,8 @@ class Simulation:
         endpoint_keyring: the workers' keyring for endpoints.
         subscriptions: the options of each initial subscription.
         make_worker: called like ``SteppedWorker``.
+        workers: how many there are.
+        seed: decides the retries' delays.
     """
 
     def __init__(
@@ -110,11 +112,14 @@ class Simulation:
         endpoint_keyring: Keyring,
         subscriptions: Sequence[dict[str, object]] = ({"max_attempts": 2}, {"ordered": True}),
         make_worker: Callable[..., SteppedWorker] = SteppedWorker,
+        *,
+        workers: int = 2,
+        seed: int = 2026,
     ) -> None:
         self._make_worker = make_worker
         self.endpoint_keyring = endpoint_keyring
         self.url, self._settings = url, settings
-        self._rng = random.Random(2026)
+        self._rng = random.Random(seed)
         self.root = connect(url, role="owner")
         self.people = connect(url, role="dashboard")
         # Start in the future, because the reaper waits for one lease after PostgreSQL starts.
@@ -137,7 +142,7 @@ class Simulation:
         self._turns: Counter[str] = Counter()
         for terms in subscriptions:
             self.subscribe(**terms)
-        self.workers = [self._worker(), self._worker()]
+        self.workers = [self._worker() for _ in range(workers)]
 
     def close(self) -> None:
         """Close all connections, and stop the workers' evaluators."""
@@ -230,7 +235,7 @@ class Simulation:
             worker.steps[name]()
 
     def beat(self) -> None:
-        """Run both workers' heartbeats, then reclaim expired leases."""
+        """Run the workers' heartbeats, then reclaim expired leases."""
         for worker in self.workers:
             worker.steps["heartbeat"]()
         self._next_worker().steps["reaper"]()
@@ -297,7 +302,7 @@ class Simulation:
 
     def _next_worker(self, name: str = "") -> SteppedWorker:
         self._turns[name] += 1
-        return self.workers[self._turns[name] % 2]
+        return self.workers[self._turns[name] % len(self.workers)]
 
     def fail(self, who: int, name: str, fault: Fault) -> bool:
         """Run a worker's steps once, and inject ``fault`` into the statement ``name``.

@@ -9,7 +9,7 @@ import html
 import json
 import os
 import re
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -112,17 +112,15 @@ class Person:
         return response.text, False
 
 
-class World:
-    def __init__(self, url, settings, endpoint_keyring):
+class BaseWorld:
+    """Workers, a dashboard with its API, and mailboxes. ``options`` are the ``Simulation``'s."""
+
+    def __init__(self, url, settings, endpoint_keyring, **options):
         self._open = ExitStack()
         settings = partial(settings, **SETTINGS)
         self._enter(patch.object(Producer, "new_id", self._new_event_id))
-        self.simulation = self._enter(closing(Simulation(url, settings, endpoint_keyring, ())))
-        self.ledger = Ledger(lambda: self.simulation.now)
-        self.judge = Judge(self.ledger, self)
-        self.receivers = {}
-        self._people = {}
-        self._seen_requests = 0
+        self.simulation = Simulation(url, settings, endpoint_keyring, (), **options)
+        self._open.callback(self.simulation.close)
         self._app = create_app(settings(url, keys=",".join(self.simulation.keys)), streams=1)
         self._open.callback(self._close_app)
         self._enter(patch("fencepost.worker.smtp.send_email", self._take_mail))
@@ -133,15 +131,13 @@ class World:
             )
             _, token = identities.create_token(conn, "robot", role="admin", actor="x")
         self.calls = Api(self._app.test_client(), {"admin": token})
-        self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
-        self.simulation.beat()
 
     def _enter(self, context):
         return self._open.enter_context(context)
 
     def _new_event_id(self):
         """The ids of notices and tests have the simulated time too."""
-        return uuid7(int(self.ledger.now.timestamp() * 1000), os.urandom(10))
+        return uuid7(int(self.simulation.now.timestamp() * 1000), os.urandom(10))
 
     def _close_app(self):
         self._app.extensions["fencepost"].hub.stop_and_wait()
@@ -152,11 +148,10 @@ class World:
         self._open.close()
 
     def subscribe(self, **fields):
-        added = self.calls.subscribe(url=f"http://127.0.0.1/{fields['name']}", **fields)
+        fields.setdefault("url", f"http://127.0.0.1/{fields['name']}")
+        added = self.calls.subscribe(**fields)
         self.simulation.witness.secrets[UUID(added["id"])].append(added["secret"])
         return added["id"]
-
-    # Screens
 
     def api(self, path):
         return self.calls.get(path)
@@ -168,6 +163,31 @@ class World:
             page = self.api(f"{path}&limit=100&after={page['next']}")
             rows += page["data"]
         return rows
+
+    def _take_mail(self, _url, message, **_):
+        recipient = message["To"]
+        tenant = None if recipient == OPERATORS_ADDRESS else recipient.partition("@")[0]
+        for item in message.get_body(("plain",)).get_content().strip().split("\n\n")[:-1]:
+            title, _about, text, *_ = item.splitlines()
+            self.see_mail(tenant, title, text)
+
+    def see_mail(self, tenant, title, text):
+        """Note one item of a message. The operator's have no tenant."""
+        raise NotImplementedError
+
+
+class World(BaseWorld):
+    def __init__(self, url, settings, endpoint_keyring):
+        super().__init__(url, settings, endpoint_keyring)
+        self.ledger = Ledger(lambda: self.simulation.now)
+        self.judge = Judge(self.ledger, self)
+        self.receivers = {}
+        self._people = {}
+        self._seen_requests = 0
+        self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
+        self.simulation.beat()
+
+    # Screens
 
     def person(self, tenant):
         """Return the operator, or a tenant's customer. They log in again after a while."""
@@ -337,9 +357,5 @@ class World:
         name = url.rpartition("/")[2]
         return next((each for each in self.ledger.endpoints if each.name == name), None)
 
-    def _take_mail(self, _url, message, **_):
-        recipient = message["To"]
-        tenant = None if recipient == OPERATORS_ADDRESS else recipient.partition("@")[0]
-        for item in message.get_body(("plain",)).get_content().strip().split("\n\n")[:-1]:
-            title, _about, text, *_ = item.splitlines()
-            self.ledger.mail[tenant].append((self.ledger.now, title, text))
+    def see_mail(self, tenant, title, text):
+        self.ledger.mail[tenant].append((self.ledger.now, title, text))
