@@ -10,16 +10,15 @@ import html
 import re
 from collections import Counter
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from urllib.parse import urlsplit
 
-from support.ledger import HOUR, MINUTE, PAUSE_AFTER, RETENTION, SECOND, require
+from support.ledger import DAY, HOUR, MINUTE, PAUSE_AFTER, RETENTION, SECOND, require
 
 ALERTS_EVERY = 20 * SECOND
 TOLD_AFTER = 10 * MINUTE
 RELAPSE_WITHIN = 15 * MINUTE
 CALM_AFTER = 22 * MINUTE  # the time for a relapse, and that over which failures are counted
-DAY = timedelta(days=1)
 
 _PLACES = ("arrived", "waiting", "held", "dead", "discarded", "erased", "passed_by")
 _REASSURANCE = re.compile(r"[Nn]othing is missing|No event was lost")
@@ -68,6 +67,7 @@ class Judge:
         self._screens = screens
         self.incidents = {}  # by endpoint, newest first
         self._judged = Counter()  # how many of each list of messages
+        self._told_deaths = Counter()  # by endpoint
 
     @property
     def _endpoints(self):
@@ -146,6 +146,8 @@ class Judge:
 
     def _is_down(self, endpoint):
         """Whether the endpoint has failed so much that it must have an open incident."""
+        if self._ledger.is_excused(endpoint):
+            return False
         since = endpoint.successes[-1] + 2 * SECOND if endpoint.successes else None
         streak = [at for at in self._current_streak(endpoint) if not since or at > since]
         if stop := next((each for each in endpoint.stops[::-1] if each.state == "off"), None):
@@ -174,6 +176,8 @@ class Judge:
             return
         if self._is_down(endpoint):
             require(health == "failing", "health", details)
+        if ledger.is_excused(endpoint):
+            require(health != "failing", "wrong events count against no endpoint", details)
         is_behind = any(owed.state == "waiting" for owed in endpoint.owed.values())
         if self._works(endpoint) and not is_behind:
             require(health != "failing", "health", details)
@@ -380,6 +384,7 @@ class Judge:
             if not endpoint.removed_at:
                 self._check_that_stop_was_told(endpoint)
                 self._check_that_outage_was_told(endpoint)
+                self._check_that_dead_letters_were_told(endpoint)
         for hold in ledger.holds:
             self._check_alerts_of(hold)
 
@@ -490,8 +495,15 @@ class Judge:
             require(not recent, "each mail is true", details)
         elif says == "keeps failing":
             require(at - endpoint.failures[0] >= TOLD_AFTER, "each mail is true", details)
+        elif says.startswith("has missed"):
+            self._check_dead_letter_mail(endpoint, at, says, details)
         else:
             self._check_recovery_mail(endpoint, at, f"{says}. {text}", details)
+
+    def _check_dead_letter_mail(self, endpoint, at, words, details):
+        self._told_deaths[endpoint] += int(re.search(r"\d+", words)[0])
+        deaths = sum(at - each >= TOLD_AFTER for each in endpoint.deaths)
+        require(self._told_deaths[endpoint] <= deaths, "a dead letter is mailed once", details)
 
     def _check_recovery_mail(self, endpoint, at, words, details):
         """The words must have been true at some moment while the mail was written or waited."""
@@ -534,6 +546,20 @@ class Judge:
             require(stop.heard["notice"], "the customer gets a notice", details)
             is_overdue = self._is_mail_overdue(endpoint.customer, stop.at)
             require(stop.heard["mail"] or not is_overdue, "the customer is mailed", details)
+
+    def _check_that_dead_letters_were_told(self, endpoint):
+        """The small installation's judge has the exact times and counts."""
+        ledger = self._ledger
+        mail = [each for each in ledger.mail[endpoint.customer] if f" {endpoint.name} " in each[1]]
+        for owed in ledger.at(endpoint, "dead") if endpoint.customer else ():
+            was_on_hold = any(owed.event.matches(hold.types) for hold in ledger.holds)
+            if owed.event.is_addressed or was_on_hold:
+                continue
+            if self._is_mail_overdue(endpoint.customer, owed.changed_at + DAY + HOUR):
+                is_told = any(
+                    at > owed.changed_at or "missed" not in title for at, title, _ in mail
+                )
+                require(is_told, "nothing is given up in silence", f"{endpoint.name}: {owed}")
 
     def _check_that_outage_was_told(self, endpoint):
         ledger = self._ledger

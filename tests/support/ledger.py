@@ -11,10 +11,12 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
+from itertools import pairwise
 
 RETENTION = timedelta(days=7)
 PAUSE_AFTER = timedelta(days=5)
 THREE_DAYS = timedelta(days=3)
+DAY = timedelta(days=1)
 HOUR = timedelta(hours=1)
 MINUTE = timedelta(minutes=1)
 SECOND = timedelta(seconds=1)
@@ -60,6 +62,7 @@ class Owed:
         state: waiting, arrived, dead, discarded, passed_by or filtered.
         queued_at: when workers first ran after it was published.
         is_due: it must be sent as soon as nothing holds it back.
+        follows_by: when it is due at the latest, after good news of its endpoint.
         is_closed: somebody has given up on it, although it was erased or had passed by.
             None if the ledger cannot know.
         skips_probes: it was asked for, or its answer was lost, so it may go to a down endpoint.
@@ -73,15 +76,19 @@ class Owed:
     changed_at: datetime
     attempts: int = 0
     queued_at: datetime | None = None
-    first_failed_at: datetime | None = None
-    failed_at: datetime | None = None
+    failures: list[datetime] = field(default_factory=list)
     was_sent: bool = False
     was_replayed: bool = False
     is_due: bool = True
+    follows_by: datetime | None = None
     is_closed: bool | None = False
     skips_probes: bool = False
     least_age: timedelta = NO_TIME
     most_age: timedelta = NO_TIME
+
+    @property
+    def failed_at(self):
+        return max(self.failures, default=None)
 
     @property
     def retry_by(self):
@@ -97,6 +104,10 @@ class Owed:
     @property
     def is_out_of_time(self):
         return self.least_age > THREE_DAYS + MINUTE
+
+    @property
+    def is_wrong(self):
+        return self.event.is_discarded and (self.state == "discarded" or bool(self.is_closed))
 
     @property
     def is_erased(self):
@@ -137,7 +148,6 @@ class Outage:
 
     since: datetime
     is_known: bool = False  # the workers' jobs have run since
-    probe: Owed | None = None
     probed_at: datetime | None = None
 
 
@@ -153,11 +163,13 @@ class Endpoint:
     has_filter: bool = False
     removed_at: datetime | None = None
     resumed_at: datetime | None = None
+    excused_at: datetime | None = None  # all that had failed was discarded as wrong
     stops: list[Stop] = field(default_factory=list)
     owed: dict[str, Owed] = field(default_factory=dict)
     tests: dict[str, Owed] = field(default_factory=dict)
     failures: list[datetime] = field(default_factory=list)
     successes: list[datetime] = field(default_factory=list)
+    deaths: list[datetime] = field(default_factory=list)  # that it caused, but not of notices
     retryable: list[RetryableFailure] = field(default_factory=list)
     outage: Outage | None = None
     last_outage: Outage | None = None
@@ -182,28 +194,31 @@ class Endpoint:
 
     @property
     def failure_streak(self):
-        """The failures since the last success."""
-        return [at for at in self.failures if not self.successes or at > self.successes[-1]]
+        """The failures since the last success that count against it."""
+        ends = [each for each in [*self.successes[-1:], self.excused_at] if each]
+        return [at for at in self.failures if all(at > end for end in ends)]
 
     @property
     def deserves_pause(self):
         streak = [at for at in self.failure_streak if at >= (self.resumed_at or at)]
-        return self.state == "active" and bool(streak) and streak[-1] - streak[0] >= PAUSE_AFTER
+        counted = (min(later - earlier, DAY) for earlier, later in pairwise(streak))
+        return self.state == "active" and sum(counted, NO_TIME) >= PAUSE_AFTER
 
     def takes(self, event):
         return self.tenant in {event.tenant, "*"} and event.matches(self.types)
 
     def has_only_failed_since(self, at):
-        """Whether it has had no success and no resume since."""
-        return all(each < at for each in [*self.successes[-1:], self.resumed_at] if each)
+        """Whether it has had no success, resume or excuse since."""
+        ends = [*self.successes[-1:], self.resumed_at, self.excused_at]
+        return all(each < at for each in ends if each)
 
     def is_bad_event(self, owed):
         """Whether it had kept failing beside the last success, and no outage explains that."""
         if owed.attempts == 1 or not self.successes:
             return False
-        if self.last_outage and owed.first_failed_at >= self.last_outage.since - MINUTE:
+        if self.last_outage and owed.failures[0] >= self.last_outage.since - MINUTE:
             return False
-        return self.successes[-1] - owed.first_failed_at >= 30 * SECOND
+        return self.successes[-1] - owed.failures[0] >= 30 * SECOND
 
     def filters_out(self, event):
         return self.has_filter and event.total is not None and event.total <= 100
@@ -251,6 +266,16 @@ class Ledger:
             for hold in self.holds
             if owed.event.matches(hold.types)
         )
+
+    def _failed_events(self, endpoint):
+        streak = set(endpoint.failure_streak)
+        failed = [owed for owed in endpoint.owed.values() if owed.failed_at in streak]
+        return [owed for owed in failed if not owed.event.is_addressed]
+
+    def is_excused(self, endpoint):
+        """Whether all that has failed since its last success is on hold or discarded as wrong."""
+        failed = self._failed_events(endpoint)
+        return bool(failed) and all(owed.is_wrong or self.holds_on(owed.event) for owed in failed)
 
     def is_probed(self, endpoint):
         """Whether the endpoint is down, and the workers have had the time to notice."""
@@ -355,6 +380,7 @@ class Ledger:
             if self.is_probed(endpoint) and not owed.skips_probes:
                 owed.least_age += self.now - start
         owed.is_due |= self.now > owed.retry_by + JOB_DELAY
+        owed.is_due |= self.now > (owed.follows_by or self.now)
 
     def see_jobs_run(self):
         """The workers have learnt which endpoints are down, and which are back."""
@@ -367,12 +393,25 @@ class Ledger:
             endpoint.outage = None
             endpoint.last_outage = outage
             if outage.is_known and any(at > outage.since for at in endpoint.successes):
-                self._call_backlog(endpoint, outage)
+                waiting = self.at(endpoint, "waiting")
+                self._call(owed for owed in waiting if not self.holds_on(owed.event))
 
-    def _call_backlog(self, endpoint, outage):
-        for owed in self.at(endpoint, "waiting"):
-            has_own_fault = outage.since - owed.since > 3 * (self.now - outage.since)
-            owed.is_due |= not (has_own_fault or self.holds_on(owed.event))
+    def _call(self, entries):
+        for owed in entries:
+            owed.follows_by = owed.follows_by or self.now + 2 * MINUTE
+
+    def _call_what_failed_twice(self, endpoint):
+        streak = set(endpoint.failure_streak)
+        waiting = [owed for owed in self.at(endpoint, "waiting") if owed.attempts > 1]
+        self._call(owed for owed in waiting if owed.failures[-2] in streak)
+
+    def unsendable(self):
+        """Each endpoint with each of its events that can never be sent, and is not closed yet."""
+        return [
+            (endpoint, owed)
+            for endpoint, owed in self.unsent("waiting", "dead")
+            if (endpoint.removed_at or owed.is_erased) and not owed.is_closed
+        ]
 
     def expire(self, event):
         """Retention has deleted an event."""
@@ -449,6 +488,12 @@ class Ledger:
             owed.changed_at = self.now
             endpoint.given_up.append((self.now, how, by))
 
+    def withdraw_failures_of_wrong_events(self):
+        for endpoint in self.endpoints:
+            failed = self._failed_events(endpoint)
+            if failed and all(owed.is_wrong for owed in failed):
+                endpoint.excused_at = self.now
+
     def _take_back(self, endpoint, owed, how):
         """An event that was given up is sent after all."""
         endpoint.taken_back.append((owed.changed_at, how, self.now))
@@ -485,23 +530,26 @@ class Ledger:
         if not self.is_probed(endpoint) or owed.skips_probes or owed.may_be_out_of_time:
             return
         outage = endpoint.outage
-        if outage.probe and self.place(endpoint, outage.probe) == "waiting":
+        if outage.probed_at:
             is_time = self.now - outage.probed_at > MINUTE - JOB_DELAY
             require(is_time, "a down endpoint gets one probe a minute", f"{endpoint.name}: {owed}")
-        outage.probe = owed
         outage.probed_at = self.now
 
     def see_answer(self, endpoint, event_id, status):
         """The sender has got an answer. ``status`` is None for a timeout."""
         if test := endpoint.tests.get(event_id):
             self._move(test, "arrived" if status == 200 else "dead")
+            if status == 200:
+                endpoint.retryable.clear()
             return
         owed = endpoint.owed[event_id]
         owed.attempts += 1
         owed.is_due = owed.skips_probes = False
+        owed.follows_by = None
         if status == 200:
-            endpoint.successes.append(self.now)
             self._move(owed, "arrived")
+            self._call_what_failed_twice(endpoint)
+            endpoint.successes.append(self.now)
             return
         is_rejected = status in {404, 410, 422}
         if is_rejected:
@@ -530,11 +578,13 @@ class Ledger:
             has_just_failed = owed.failed_at and owed.failed_at >= since
             if has_just_failed and owed.may_be_out_of_time and read_end(owed.event):
                 self._move(owed, "dead")
+                endpoint.deaths.append(owed.failed_at)
 
     def _fail(self, endpoint, owed, state, at):
         insort(endpoint.failures, at)
-        owed.first_failed_at = owed.first_failed_at or at
-        owed.failed_at = at
+        owed.failures.append(at)
+        if state == "dead" and not owed.event.is_addressed:
+            endpoint.deaths.append(at)
         self._move(owed, state)
 
     def apply_filter(self, endpoint, read_end):

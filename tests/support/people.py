@@ -378,6 +378,7 @@ class People:
         for each, owed in unsent:
             if not owed.is_closed:
                 ledger.give_up(each, [owed], "operator")
+        ledger.withdraw_failures_of_wrong_events()
         return (
             f"{told or ''} The operator discards {eligible} + {awaiting} of {types} since {since}."
             " One more is published after the count."

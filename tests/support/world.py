@@ -26,7 +26,7 @@ from fencepost.store.access import identities, logins
 from support.dashboard import Api, form_token
 from support.invariants import check
 from support.judge import Judge
-from support.ledger import RETENTION, Event, Ledger, require
+from support.ledger import HOUR, RETENTION, Event, Ledger, require
 from support.simulation import Simulation
 
 OPERATORS_ADDRESS = "ops@sender.test"
@@ -183,6 +183,7 @@ class World(BaseWorld):
         self.judge = Judge(self.ledger, self)
         self.receivers = {}
         self._people = {}
+        self._unsendable_since = {}
         self._seen_requests = 0
         self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
         self.simulation.beat()
@@ -224,6 +225,7 @@ class World(BaseWorld):
         self.send()
         simulation.run_jobs("background")
         self._follow_erasures()
+        self._follow_workers_discards()
         while self._run_upkeep():
             # A probe may bring about a pause, which the ledger learns of from the slower alerts.
             is_pausing = any(each.deserves_pause for each in self.ledger.endpoints)
@@ -267,6 +269,20 @@ class World(BaseWorld):
             if is_due and not event.is_erased:
                 found = self.calls.call("GET", f"/events/{event.id}")
                 event.is_erased = found.status_code == 404 or bool(found.json["erased_at"])
+
+    def _follow_workers_discards(self):
+        """Workers discard the dead letters that can never be sent, within about an hour."""
+        ledger = self.ledger
+        for endpoint, owed in ledger.unsendable():
+            found = self.calls.call("GET", f"/events/{owed.event.id}").json
+            for each in found.get("deliveries", ()):
+                if each["subscription_id"] != endpoint.id:
+                    continue
+                if each["discarded_at"]:
+                    ledger.give_up(endpoint, [owed], "a worker")
+                elif each["dead_at"]:
+                    waited = ledger.now - self._unsendable_since.setdefault(owed, ledger.now)
+                    require(waited < 2 * HOUR, "what can never be sent is finished", owed)
 
     def read_delivery(self, endpoint, event):
         deliveries = self.api(f"/events/{event.id}")["deliveries"]
