@@ -1,0 +1,210 @@
+"""What happened in a small installation: what people did, and what receivers and mailboxes got.
+
+It is read once the history is over and every retry has ended. So an event that has not arrived
+was given up. Times are seconds since the history began. Nothing of the product is imported.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+
+MINUTE = 60
+HOUR = 3600
+DAY = 86400
+ABOUT_THE_ENDPOINT = (301, 302, 303, 307, 308, 401, 403, 404, 405)
+"""The statuses that the guides' settings retry."""
+WRONG_TYPE = "invoice.corrected"
+"""The type that a bad deploy gets wrong, and that the operator holds."""
+
+
+def format_time(at):
+    minutes, seconds = divmod(int(at), 60)
+    return f"day {minutes // 1440} {minutes // 60 % 24:02}:{minutes % 60:02}:{seconds:02}"
+
+
+@dataclass
+class Span:
+    since: float
+    until: float = inf
+
+
+def overlaps(spans, since, until=None):
+    """Whether one of the spans has a moment of this period, or this one moment."""
+    return any(each.since <= (until or since) and since <= each.until for each in spans)
+
+
+@dataclass(eq=False)
+class Request:
+    at: float
+    delivery: Delivery
+    status: int | None  # None if no answer came
+    retry_after: float = 0
+
+    @property
+    def is_success(self):
+        return self.status == 200
+
+    @property
+    def is_first(self):
+        return self is self.delivery.requests[0]
+
+    def __str__(self):
+        asks = f", retry after {self.retry_after} s" if self.retry_after else ""
+        return f"{self.delivery} gets {self.status or 'no answer'}{asks}"
+
+
+@dataclass(eq=False)
+class Delivery:
+    """An event for one endpoint."""
+
+    event_id: str
+    endpoint: Endpoint
+    type: str
+    published_at: float
+    discarded_at: float = inf
+    requests: list[Request] = field(default_factory=list)
+
+    @property
+    def is_notice(self):
+        return self.type.startswith("fencepost.")
+
+    @property
+    def has_arrived(self):
+        return any(each.is_success for each in self.requests)
+
+    def requests_until(self, at):
+        return [each for each in self.requests if each.at <= at]
+
+    def __str__(self):
+        return f"{self.type} {self.endpoint.deliveries.index(self) + 1} of {self.endpoint.name}"
+
+
+@dataclass(eq=False)
+class Endpoint:
+    """A subscription.
+
+    Attributes:
+        is_ordered: it has five attempts, whereas the others have ``three-days``.
+        requests: all but tests.
+        repairs: when it passed a test, or got a new URL or credential.
+    """
+
+    id: str
+    name: str
+    tenant: str | None
+    is_ordered: bool
+    removed_at: float = inf
+    deliveries: list[Delivery] = field(default_factory=list)
+    requests: list[Request] = field(default_factory=list)
+    repairs: list[float] = field(default_factory=list)
+    pauses: list[Span] = field(default_factory=list)
+    automatic_pauses: list[float] = field(default_factory=list)
+
+    @property
+    def successes(self):
+        return [each.at for each in self.requests if each.is_success]
+
+    def streak(self, at):
+        """Return the failures since the last success, as they stood at that time."""
+        since = max((each for each in self.successes if each <= at), default=-inf)
+        return [each for each in self.requests if since <= each.at <= at and not each.is_success]
+
+
+@dataclass
+class Mail:
+    """One item of a message. The operator's have no tenant."""
+
+    at: float
+    tenant: str | None
+    title: str
+    text: str
+
+    def __str__(self):
+        return f"{self.tenant or 'the operator'} is mailed “{self.title}. {self.text}”"
+
+
+@dataclass
+class Incident:
+    endpoint: Endpoint
+    span: Span  # until its recovery
+    summary: str
+    account: dict[str, int]
+
+
+@dataclass
+class Look:
+    """What the API showed at one time."""
+
+    at: float
+    health: dict[Endpoint, str]
+    incidents: list[Incident]
+    event_ids: set[str]
+
+
+@dataclass
+class SmallLedger:
+    has_guides_settings: bool
+    retention: float
+    dead_letter_retention: float
+    tenants_with_contacts: set[str] = field(default_factory=set)
+    endpoints: list[Endpoint] = field(default_factory=list)
+    holds: list[Span] = field(default_factory=list)
+    proxy_outages: list[Span] = field(default_factory=list)
+    mail: list[Mail] = field(default_factory=list)
+    looks: list[Look] = field(default_factory=list)
+    story: list[tuple[float, str]] = field(default_factory=list)
+
+    @property
+    def requests(self):
+        return [each for endpoint in self.endpoints for each in endpoint.requests]
+
+    def is_final(self, request):
+        """Whether the answer ends its delivery, whatever is left of its schedule."""
+        delivery = request.delivery
+        if request.status in ABOUT_THE_ENDPOINT:
+            is_left_out = delivery.endpoint.is_ordered or delivery.is_notice
+            return is_left_out or not self.has_guides_settings
+        return request.status in {200, 422}
+
+    def is_spent(self, delivery):
+        """Whether its last request was one after which it may be given up."""
+        if not (requests := delivery.requests):
+            return False
+        if self.is_final(requests[-1]):
+            return True
+        if delivery.endpoint.is_ordered:
+            return len(requests) >= 5
+        return requests[-1].at - delivery.published_at >= 3 * DAY - MINUTE
+
+    def end_of(self, delivery):
+        """Return when it stopped waiting."""
+        if self.is_spent(delivery):
+            return delivery.requests[-1].at
+        return min(delivery.discarded_at, delivery.endpoint.removed_at)
+
+    def waiting(self, endpoint, at):
+        return [each for each in endpoint.deliveries if each.published_at <= at < self.end_of(each)]
+
+    def deaths(self, endpoint):
+        """Return the last request of each dead letter that is no notice, oldest first."""
+        lost = [each for each in endpoint.deliveries if not (each.has_arrived or each.is_notice)]
+        last = [each.requests[-1] for each in lost if self.is_spent(each)]
+        return sorted(last, key=lambda each: each.at)
+
+    def is_stopped(self, delivery, since, until):
+        """Whether a pause, a hold or a removal was in its way at some time of this period."""
+        endpoint = delivery.endpoint
+        holds = self.holds if delivery.type == WRONG_TYPE else []
+        return overlaps([*endpoint.pauses, *holds, Span(endpoint.removed_at)], since, until)
+
+    def is_known_as_wrong(self, delivery, at):
+        """Whether it is on hold at that time, or has been discarded."""
+        is_on_hold = delivery.type == WRONG_TYPE and overlaps(self.holds, at)
+        return is_on_hold or delivery.discarded_at <= at
+
+    def tell(self, endpoint, until):
+        """Return the story up to a time, with one endpoint's requests and all mail."""
+        seen = [(each.at, f"  {each}") for each in [*endpoint.requests, *self.mail]]
+        lines = sorted([*self.story, *seen], key=lambda line: line[0])
+        return "\n".join(f"{format_time(at)} {words}" for at, words in lines if at <= until)

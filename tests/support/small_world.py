@@ -1,0 +1,257 @@
+"""A small installation, whose clock jumps to the next moment at which something is due.
+
+It reads the product's tables only to find that moment. The ledger gets what people can see.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from datetime import datetime
+from functools import partial
+from math import inf
+from urllib.parse import urlsplit
+
+from fencepost.models import AttemptResult, ErrorClass
+from support.ledger import RETENTION
+from support.small_ledger import (
+    ABOUT_THE_ENDPOINT,
+    DAY,
+    HOUR,
+    MINUTE,
+    Delivery,
+    Endpoint,
+    Incident,
+    Look,
+    Mail,
+    Request,
+    SmallLedger,
+    Span,
+    overlaps,
+)
+from support.workers import SteppedWorker
+from support.world import BaseWorld
+
+_SENDING_JOBS = ("incidents", "deferrals", "rests", "routes")
+_TELLING_JOBS = ("notices", "alerts", "mail")
+_CLEANING_JOBS = (
+    *("removed subscriptions", "old dead letters", "dead letter counts"),
+    *("retention", "upkeep", "accounts"),
+)
+
+_NEXT_REQUEST = """
+SELECT least(d.next_attempt_at,
+             CASE WHEN d.deferred_for = 'endpoint' AND d.deferred_from IS NOT NULL
+                  THEN greatest(d.deferred_from, i.probed_at + '1 minute') END,
+             CASE WHEN i.rests_until > fencepost_now() THEN i.rests_until END)
+  FROM webhook_deliveries d
+  JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.state = 'active'
+  LEFT JOIN webhook_incidents i ON i.subscription_id = s.id AND i.closed_at IS NULL
+ WHERE d.next_attempt_at IS NOT NULL
+"""
+
+
+class _Worker(SteppedWorker):
+    """Its jobs can be run by name."""
+
+    def __init__(self, *args, **options):
+        self.jobs = {}
+        super().__init__(*args, **options)
+
+    def _make_job_step(self, job):
+        self.jobs[job.name] = job
+        return super()._make_job_step(job)
+
+
+def accept(_delivery):
+    return 200, 0
+
+
+class SmallWorld(BaseWorld):
+    """``servers`` has a function for each endpoint, which returns a status and a Retry-After."""
+
+    def __init__(
+        self, url, settings, endpoint_keyring, *, has_guides_settings, dead_letter_days, **options
+    ):
+        if has_guides_settings:
+            settings = partial(settings, retry_statuses=",".join(map(str, ABOUT_THE_ENDPOINT)))
+        if dead_letter_days:
+            settings = partial(settings, dead_letter_retention_days=dead_letter_days)
+        super().__init__(url, settings, endpoint_keyring, make_worker=_Worker, **options)
+        self.ledger = SmallLedger(
+            has_guides_settings, RETENTION.days * DAY, (dead_letter_days or inf) * DAY
+        )
+        self.servers = defaultdict(lambda: accept)
+        self.bad_events = {}  # the status that each gets from a server that works
+        self.simulation.root.prepare_threshold = 0
+        self._start = self.simulation.now
+        self._mail_times = set()
+        self._beat_at = -inf
+
+    @property
+    def now(self):
+        return self._to_seconds(self.simulation.now)
+
+    def _to_seconds(self, moment):
+        return (moment - self._start).total_seconds()
+
+    def _parse(self, text):
+        return self._to_seconds(datetime.fromisoformat(text)) if text else inf
+
+    def add_endpoint(self, name, tenant, *, is_ordered=False):
+        id_ = self.subscribe(
+            name=name,
+            url=f"https://{name}.example/",
+            tenant=tenant,
+            ordered=is_ordered,
+            event_types=["invoice.*"],
+        )
+        self.ledger.endpoints.append(Endpoint(id_, name, tenant, is_ordered))
+        return self.ledger.endpoints[-1]
+
+    def publish(self, tenant, type_="invoice.paid"):
+        """Publish an event, and return its deliveries."""
+        simulation = self.simulation
+        simulation.wait(0.002)
+        ((id_,),) = simulation.root.execute(
+            "SELECT webhook_publish(%s::text, '{}'::bytea, tenant => %s::text)", (type_, tenant)
+        )
+        simulation.witness.payloads[id_] = b"{}"
+        return [
+            self._find_delivery(each, str(id_), type_)
+            for each in self.ledger.endpoints
+            if each.tenant == tenant and each.removed_at == inf
+        ]
+
+    def _find_delivery(self, endpoint, event_id, type_):
+        """Return an event's delivery, which is added if it is new."""
+        for each in endpoint.deliveries:
+            if each.event_id == event_id:
+                return each
+        endpoint.deliveries.append(Delivery(event_id, endpoint, type_, self.now))
+        return endpoint.deliveries[-1]
+
+    # Time
+
+    def run_until(self, end):
+        """Let the workers work now, and whenever something is due before the end."""
+        while True:
+            self._work()
+            following = min(end, self._find_next_request(), *self._mail_times)
+            self.simulation.wait(max(0.01, following - self.now))
+            if following == end:
+                return
+
+    def _find_next_request(self):
+        """What is overdue waits for something that no row shows, so it is polled."""
+        due = [self._to_seconds(at) for (at,) in self.simulation.root.execute(_NEXT_REQUEST)]
+        return min((at + 1 if at > self.now else self.now + 20.5 for at in due), default=inf)
+
+    def _work(self):
+        simulation = self.simulation
+        if self.now - self._beat_at > 10:
+            self._beat_at = self.now
+            for worker in simulation.workers:
+                worker.steps["heartbeat"]()
+        self._send()
+        if due := {each for each in self._mail_times if each <= self.now + 0.01}:
+            self._mail_times -= due
+            self._tell()
+
+    def _send(self):
+        self.simulation.send_all_that_is_due(self._reply)
+        self._run_jobs(_SENDING_JOBS)
+        while self.simulation.send_all_that_is_due(self._reply):
+            self._run_jobs(_SENDING_JOBS)
+
+    def _tell(self):
+        self._run_jobs(_TELLING_JOBS)
+        if self.simulation.has_events_to_fan_out:
+            self._send()
+        rows = self.simulation.root.execute(
+            "SELECT next_attempt_at FROM webhook_mail WHERE next_attempt_at > fencepost_now()"
+        )
+        self._mail_times |= {self._to_seconds(at) + 1 for (at,) in rows}
+
+    def _run_jobs(self, names):
+        for worker in self.simulation.workers:
+            for name, job in worker.jobs.items():
+                while name in names and job.run() < 1:
+                    pass
+
+    def expect_mail(self, *delays):
+        """Have notices and mail looked for after these delays, each within a minute."""
+        self._mail_times |= {(self.now + each) // MINUTE * MINUTE + MINUTE for each in delays}
+
+    # Receivers, mailboxes and the API
+
+    def _reply(self, outgoing):
+        ledger = self.ledger
+        headers = dict(outgoing.headers)
+        name = urlsplit(outgoing.url).hostname.partition(".")[0]
+        endpoint = next(each for each in ledger.endpoints if each.name == name)
+        if "Fencepost-Test" in headers:
+            status, retry_after = self._answer(endpoint, None)
+            if status == 200:
+                endpoint.repairs.append(self.now)
+        else:
+            type_ = headers["Fencepost-Event-Type"]
+            delivery = self._find_delivery(endpoint, headers["webhook-id"], type_)
+            status, retry_after = self._answer(endpoint, delivery)
+            self._see_request(Request(self.now, delivery, status, retry_after))
+        if status is None:
+            return AttemptResult(None, ErrorClass.CONNECT, "503", detail={"proxy": True})
+        asks = (("Retry-After", str(retry_after)),) if retry_after else ()
+        return AttemptResult(status, headers=asks, detail={"proxy": True})
+
+    def _answer(self, endpoint, delivery):
+        if overlaps(self.ledger.proxy_outages, self.now):
+            return None, 0
+        status, retry_after = self.servers[endpoint](delivery)
+        return self.bad_events.get(delivery, 200) if status == 200 else status, retry_after
+
+    def _see_request(self, request):
+        """Mail is looked for on both sides of each time that the manual names."""
+        delivery = request.delivery
+        earlier = delivery.endpoint.requests[-1:]
+        was_failing = earlier and not earlier[0].is_success
+        delivery.requests.append(request)
+        delivery.endpoint.requests.append(request)
+        if request.is_success:
+            if was_failing:
+                self.expect_mail(17 * MINUTE)
+        elif self.ledger.is_spent(delivery):
+            self.expect_mail(8 * MINUTE, 11 * MINUTE, 45 * MINUTE)
+        elif not was_failing or self.now - earlier[0].at > 3 * HOUR:
+            self.expect_mail(11 * MINUTE)
+
+    def see_mail(self, tenant, title, text):
+        self.ledger.mail.append(Mail(self.now, tenant, title, text))
+        if tenant:
+            self.expect_mail(DAY + MINUTE)
+
+    def look(self):
+        """Let the workers clean up, and note what the API shows."""
+        self._work()
+        self._run_jobs(_CLEANING_JOBS)
+        self._send()
+        self._tell()
+        endpoints = {each.id: each for each in self.ledger.endpoints}
+        health = {}
+        for found in self.api("/subscriptions")["data"]:
+            endpoint = endpoints[found["id"]]
+            health[endpoint] = found["health"]
+            if found["state"] == "paused" and not overlaps(endpoint.pauses, self.now):
+                endpoint.pauses.append(Span(endpoint.requests[-1].at + 0.001))
+                endpoint.automatic_pauses.append(endpoint.pauses[-1].since)
+        incidents = [
+            self._read_incident(endpoint, each["id"])
+            for each in self.api("/incidents?limit=100")["data"]
+            if self.ledger.deaths(endpoint := endpoints[each["subscription_id"]])
+        ]
+        event_ids = {each["id"] for each in self.api_list("/events?type=invoice.*")}
+        self.ledger.looks.append(Look(self.now, health, incidents, event_ids))
+
+    def _read_incident(self, endpoint, id_):
+        found = self.api(f"/incidents/{id_}")
+        span = Span(self._parse(found["began_at"]), self._parse(found["recovered_at"]))
+        return Incident(endpoint, span, found["summary"], found["account"])
