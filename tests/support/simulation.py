@@ -258,6 +258,7 @@ class Simulation:
         while idle_turns < 3 and (work := self._due_work()):
             if idle_turns:  # a limit or the pace of a replay may be in the way
                 self.wait(0.6)
+                work = self._due_work()
             if "bulk" in work:
                 self.run_jobs("background")
             worker = self.start_requests()
