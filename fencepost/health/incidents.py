@@ -504,9 +504,10 @@ class Incident:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
         if self.opened_at or self.is_resting(failure.at):
             return False
-        is_old = failure.at - self.began_at > FAILURE_RATE_WINDOW
         if self.streak:  # an old rejection was about its event, unless the same answer comes again
-            return is_old and self.outage_since is None and failure.status != self.status
+            is_other = self.outage_since is None and failure.status != self.status
+            return is_other and failure.at - self.last_failure_at > FAILURE_RATE_WINDOW
+        is_old = failure.at - self.began_at > FAILURE_RATE_WINDOW
         return is_old or not (self.dead or self._exceeds_healthy_failure_rate)
 
     def _open_or_reopen(self, at: datetime) -> None:

@@ -51,10 +51,19 @@ OUTCOMES = {
     410: {"cause": Cause.REJECT, "error": ErrorClass.HTTP_4XX, "reason": "gone", "pauses": True},
 }
 TRAIL = """
-SELECT a.created_at, a.state = 'DELIVERED' FROM webhook_delivery_attempts a
+SELECT a.created_at, a.state = 'DELIVERED', a.http_status_code FROM webhook_delivery_attempts a
   JOIN webhook_deliveries d ON d.id = a.delivery_id
  WHERE d.subscription_id = %s AND a.state IN ('FAILED', 'DELIVERED') ORDER BY 1, 2
 """
+
+
+def ends_of_old_rejections(trail):
+    """Return the times of other answers that came long after a rejection."""
+    return [
+        at
+        for (then, _, old), (at, _, new) in pairwise(trail)
+        if old in {401, 410} and new != old and at - then > timedelta(minutes=5)
+    ]
 
 
 def days_with_requests(times):
@@ -203,8 +212,8 @@ class World:
 
     def check(self, sub):
         trail = self.db.execute(TRAIL, (sub,)).fetchall()
-        failed_at = [at for at, is_success in trail if not is_success]
-        streak = [at for at, _ in takewhile(lambda row: not row[1], reversed(trail))][::-1]
+        failed_at = [at for at, is_success, _ in trail if not is_success]
+        streak = [at for at, *_ in takewhile(lambda row: not row[1], reversed(trail))][::-1]
         is_paused, reason, resumed_at = self.subscription(sub)
         found = incidents.list_incidents(self.db, IncidentFilter(sub=sub), limit=500).rows[::-1]
         last = found[-1] if found else None
@@ -217,8 +226,9 @@ class World:
                 "flapping is one incident"
             )
 
-        if len(streak) >= FAILURES_TO_OPEN_INCIDENT or (
-            streak and streak[-1] - streak[0] >= FAILING_TIME_TO_OPEN_INCIDENT
+        related = [at for at in streak if at >= max(ends_of_old_rejections(trail), default=at)]
+        if len(related) >= FAILURES_TO_OPEN_INCIDENT or (
+            related and related[-1] - related[0] >= FAILING_TIME_TO_OPEN_INCIDENT
         ):
             assert last.is_open, "lasting failures are an incident"
         if len(failed_at) < 2 and not is_paused and not resumed_at:
