@@ -231,7 +231,7 @@ def test_a_reminder_comes_a_day_before_the_pause(db, at):
     sub, told = make_subscription(db, tenant="acme", name="erp"), {}
     for hour in range(0, 6 * 24, 12):
         pass_time(db, hour * 3600)
-        fail(db, make_deliveries(db, sub, 10))
+        fail(db, make_deliveries(db, sub, 10), delay=30 * DAY)
         told[hour] = at(hour * 3600 + 5)
         if "was paused" in "".join(told[hour]):
             break
