@@ -338,6 +338,8 @@ class Incident:
 
     def _add_failure(self, failure: AttemptOutcome, delivery_id: UUID) -> None:
         """Count a failure. If it is older than the last success, it does not extend the streak."""
+        if self._follows_old_rejection(failure, _DAY):
+            self.failing_since = None
         if self.opened_at and not self.streak:
             self.before_streak = {name: getattr(self, name) for name in _RESTORED_AFTER_OUR_OUTAGE}
         self._add_to_minute_counts(failure.at, failed=1, dead=failure.is_dead)
@@ -504,11 +506,15 @@ class Incident:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
         if self.opened_at or self.is_resting(failure.at):
             return False
-        if self.streak:  # an old rejection was about its event, unless the same answer comes again
-            is_other = self.outage_since is None and failure.status != self.status
-            return is_other and failure.at - self.last_failure_at > FAILURE_RATE_WINDOW
+        if self.streak:
+            return self._follows_old_rejection(failure, FAILURE_RATE_WINDOW)
         is_old = failure.at - self.began_at > FAILURE_RATE_WINDOW
         return is_old or not (self.dead or self._exceeds_healthy_failure_rate)
+
+    def _follows_old_rejection(self, failure: AttemptOutcome, age: timedelta) -> bool:
+        """An old rejection was about its event, unless the same answer comes again."""
+        is_other = self.outage_since is None and failure.status != self.status
+        return is_other and failure.at - self.last_failure_at > age
 
     def _open_or_reopen(self, at: datetime) -> None:
         if self.opened_at is None:

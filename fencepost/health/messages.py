@@ -29,7 +29,10 @@ _NOTICE_WORDING: Final = {
     ("paused", "failing"): ("was paused because it kept failing", f"{{cause}} {_RESUME_ADVICE}"),
     ("paused", "gone"): (
         "was paused",
-        f"Your server answered 410, which asks us to stop. {_RESUME_ADVICE}",
+        (
+            "Your server answered 410, which asks us to stop. We have given up on that request."
+            f" {_RESUME_ADVICE} {_RESEND_ADVICE}"
+        ),
     ),
     ("paused", "manual"): (
         "was paused by our team",

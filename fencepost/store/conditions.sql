@@ -115,10 +115,10 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
                   (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
--- name: has_dead_letters
+-- name: has_dead_letters(until)
 -- Whether an event has died since incident i began, and is still a dead letter.
 ((SELECT true FROM webhook_deliveries d
-   WHERE d.subscription_id = i.subscription_id AND d.dead_at >= i.began_at
+   WHERE d.subscription_id = i.subscription_id AND d.dead_at BETWEEN i.began_at AND {until}
      AND (d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)}) IS TRUE
    ORDER BY d.dead_at LIMIT 1) IS TRUE)
 

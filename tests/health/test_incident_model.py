@@ -57,12 +57,12 @@ SELECT a.created_at, a.state = 'DELIVERED', a.http_status_code FROM webhook_deli
 """
 
 
-def ends_of_old_rejections(trail):
+def ends_of_old_rejections(trail, age=timedelta(minutes=5)):
     """Return the times of other answers that came long after a rejection."""
     return [
         at
         for (then, _, old), (at, _, new) in pairwise(trail)
-        if old in {401, 410} and new != old and at - then > timedelta(minutes=5)
+        if old in {401, 410} and new != old and at - then > age
     ]
 
 
@@ -207,7 +207,9 @@ class World:
             resumes = sum(
                 sub == notice["endpoint"]["id"] and then < at for sub, then in self.resumes
             )
-            told[notice["incident_id"], resumes] += 1
+            trail = self.db.execute(TRAIL, (notice["endpoint"]["id"],)).fetchall()
+            restarts = sum(then < at for then in ends_of_old_rejections(trail, timedelta(days=1)))
+            told[notice["incident_id"], resumes, restarts] += 1
         return told
 
     def check(self, sub):
@@ -247,7 +249,8 @@ class World:
             assert self.now - (resumed_at or streak[0]) >= AUTO_PAUSE_AFTER
         if not is_paused and last and last.is_open and streak:
             since_resume = [at for at in streak if at >= (resumed_at or at)]
-            began = max(min(since_resume, default=self.now), last.opened_at)
+            restarts = ends_of_old_rejections(trail, timedelta(days=1))
+            began = max(min(since_resume, default=self.now), last.opened_at, *restarts)
             failed_for = days_with_requests([max(at, began) for at in streak])
             assert failed_for < AUTO_PAUSE_AFTER, "five days of failures cause a pause"
             if since_resume and self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:

@@ -338,6 +338,37 @@ def test_incident_names_its_first_loss_and_stands_for_only_one_day(db, at, inbox
     assert at(3 * DAY + HOUR) == missed("1 event")
 
 
+def test_first_loss_after_the_incidents_message_gets_its_own(db, at, erp):
+    fail(db, make_deliveries(db, erp, 10), delay=30 * DAY)
+    assert at(HOUR) == ["Your webhook endpoint erp keeps failing"]
+    at(2 * HOUR)
+    exhaust(db, erp)
+    assert at(3 * HOUR) == missed("1 event")
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_outage_is_mailed_although_the_incident_of_old_rejections_is_open(
+    db, at, erp, is_withdrawn
+):
+    dead_letter(db, make_deliveries(db, erp, 2))
+    assert at(HOUR) == ["Your webhook endpoint erp keeps failing"]
+    if is_withdrawn:
+        withdraw_failures(db, [erp])
+    later = 2 * HOUR if is_withdrawn else 2 * DAY
+    at(later)
+    fail(db, make_deliveries(db, erp), delay=30 * DAY)
+    subjects = [at(later + seconds) for seconds in (MINUTE, HOUR, 2 * HOUR)]
+    assert subjects == [[], ["Your webhook endpoint erp keeps failing"], []]
+
+
+def test_message_doubts_our_side_if_the_other_endpoint_failed_first(db, at, inbox, erp):
+    exhaust(db, make_subscription(db, tenant="other"))
+    at(HOUR)
+    exhaust(db, erp)
+    assert at(2 * HOUR) == missed("1 event")
+    assert "may be on our side" in last_text(inbox)
+
+
 def test_dead_letter_waits_for_a_worker_with_a_mail_server(db, db_url, keyring, at, erp):
     lose(db, erp)
     pass_time(db, HOUR)

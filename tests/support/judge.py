@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import pairwise
 from urllib.parse import urlsplit
 
 from support.ledger import DAY, HOUR, MINUTE, PAUSE_AFTER, RETENTION, SECOND, require
@@ -431,10 +432,13 @@ class Judge:
         if notice["type"].endswith("failing"):
             self._check_still_fails(endpoint, at, details)
             resumes = [stop.until for stop in endpoint.stops if stop.until and stop.until < at]
+            gaps = pairwise(each for each in endpoint.failures if each < at)
+            after_idle_days = [later for earlier, later in gaps if later - earlier > DAY]
+            restarts = [*resumes, *after_idle_days, *filter(None, [endpoint.excused_at])]
             alike = [
                 then
                 for then in self._times_told_failing(notice["incident_id"])
-                if max(resumes, default=then) <= then <= at
+                if max((each for each in restarts if each < at), default=then) <= then <= at
             ]
             require(len(alike) == 1, "each notice comes once", details)
             return

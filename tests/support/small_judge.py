@@ -424,9 +424,11 @@ def a_week_of_daily_failures_pauses(_, endpoint):
 def mail_shows_our_doubt_if_no_endpoint_has_answered(ledger, endpoint):
     def is_in_doubt(at):
         since = min((each.at for each in _counted(ledger, endpoint.streak(at), at)), default=inf)
-        tried = [each for each in ledger.requests if since <= each.at <= at]
+        answers = [each.at for each in ledger.requests if each.status and each.at <= at]
+        answered_at = max(answers, default=-inf)
+        tried = [each for each in ledger.requests if answered_at < each.at <= at]
         has_others = any(each.delivery.endpoint is not endpoint for each in tried)
-        return has_others and not any(each.status for each in tried)
+        return has_others and answered_at < since <= at
 
     for mail in _mail_about(ledger, endpoint, _BLAME):
         if (_DOUBT in mail.text) not in map(is_in_doubt, (_written_from(ledger, mail), mail.at)):

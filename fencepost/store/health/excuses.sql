@@ -43,7 +43,7 @@ WITH deleted AS (
     DELETE FROM webhook_incidents i
      WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
        AND i.told_at IS NULL AND (i.opened_at < i.failing_since) IS NOT TRUE AND i.paused_at IS NULL
-       AND NOT {has_dead_letters}
+       AND NOT {has_dead_letters('infinity')}
     RETURNING i.id
 ),
 relapses AS (

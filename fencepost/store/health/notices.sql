@@ -23,18 +23,16 @@ ARRAY(SELECT o.id FROM webhook_subscriptions o
 -- name: claim_failure_notices
 -- Notify once per incident, and again if the failures continue after an announced pause has ended.
 -- Otherwise the customer would believe that their events are still waiting.
+-- Also notify of new trouble in an incident that stayed open only because no request was sent.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
      WHERE {has_lasted_enough_to_report} AND {is_still_failing} AND (i.tenant IS NULL OR {is_tracked_by_this_node})
-       AND (i.told_at IS NULL OR s.resumed_at IS NOT NULL)      -- implied below, but cheap enough to be tested first
        AND (i.told_at IS NULL
-            OR (i.tenant IS NOT NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
-                AND s.resumed_at <= (SELECT fencepost_now() - %(tell_after)s)
-                AND (SELECT max(t.at) FROM webhook_incident_steps t
-                      WHERE t.incident_id = i.id AND t.kind = 'told') <= s.resumed_at))
+            OR i.tenant IS NOT NULL AND {restarted_at} <= (SELECT fencepost_now() - %(tell_after)s)
+               AND {last_told_at} <= {restarted_at})
      ORDER BY i.began_at
      LIMIT %(limit)s
 ),
@@ -42,9 +40,20 @@ told AS (
     UPDATE webhook_incidents i SET told_at = coalesce(i.told_at, fencepost_now()) FROM due WHERE i.id = due.id
     RETURNING i.*, 'failing' AS kind
 )
-SELECT {endpoint_columns}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS incident_id, {recipients_column}
+SELECT {endpoint_columns}, n.kind, 'failing' AS reason, n.id AS incident_id, {recipients_column},
+       coalesce({new_trouble_since(n)}, n.began_at) AS since
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
+
+-- name: new_trouble_since(i)
+CASE WHEN {i}.failing_since > {i}.told_at AND ({i}.last_success_at >= {i}.told_at) IS NOT TRUE
+     THEN {i}.failing_since END
+
+-- name: restarted_at
+greatest({new_trouble_since(i)}, CASE WHEN s.stop_cause = ANY (%(told_pauses)s::text[]) THEN s.resumed_at END)
+
+-- name: last_told_at
+(SELECT max(t.at) FROM webhook_incident_steps t WHERE t.incident_id = i.id AND t.kind = 'told')
 
 -- name: claim_auto_pause_reminders
 -- Return the due reminders that a subscription will soon be paused automatically, and mark them as sent.
@@ -137,7 +146,6 @@ SELECT * FROM untold
 -- name: untold_dead_letters_subquery
 -- Those that subscription s caused in due.period.
 -- The times of told incidents are cut out first, so that their dead letters are never read.
--- An incident's first message stands for one day, and the message about its recovery for all of its time.
 SELECT d.*
   FROM (SELECT range_agg(tstzrange(i.began_at, greatest(i.began_at, {told_until}), '[]'))
                FILTER (WHERE i.told_at IS NOT NULL) AS told,
@@ -157,15 +165,18 @@ SELECT d.*
         ORDER BY d.dead_at LIMIT %(max_counted)s) d
 
 -- name: told_until
+-- An incident's message stands for a day if it named a loss. The one about its recovery stands for all of its time.
 least(greatest(i.last_failure_at, coalesce(i.closed_at, 'infinity')),
-      CASE WHEN i.recovered_at IS NULL THEN i.told_at + %(mail_every)s END)
+      (SELECT CASE WHEN {has_dead_letters(told.at)} THEN told.at + %(mail_every)s ELSE told.at END
+         FROM greatest(i.told_at, {last_told_at}) AS told(at) WHERE i.recovered_at IS NULL))
 
 -- name: may_be_our_failure
--- Whether other endpoints were tried, and none at all has answered, since the endpoint of incident i began to fail.
+-- Whether the endpoint of incident i began to fail, and another has failed too, since any endpoint last answered.
 {got_no_answer(i)} AND i.failing_since IS NOT NULL AND (i.last_refusal_at >= i.failing_since) IS NOT TRUE
 AND NOT EXISTS (SELECT FROM webhook_routes r WHERE r.answered_at >= i.failing_since)
 AND EXISTS (SELECT FROM webhook_incidents o
-             WHERE o.closed_at IS NULL AND o.id <> i.id AND o.last_failure_at >= i.failing_since AND {got_no_answer(o)})
+             WHERE o.closed_at IS NULL AND o.id <> i.id AND o.failing_since IS NOT NULL AND {got_no_answer(o)}
+               AND o.last_failure_at > (SELECT coalesce(max(r.answered_at), '-infinity') FROM webhook_routes r))
 
 -- name: got_no_answer(incident)
 {incident}.status IS NULL AND {incident}.cause = ANY (%(unanswered)s::text[])
@@ -249,8 +260,9 @@ UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::
 
 -- name: read_last_failures
 SELECT i.id, i.status, i.cause, {may_be_our_failure} AS may_be_ours,
-       (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id) AS is_down,
-       {has_dead_letters},
+       (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id)
+       AND i.down_since IS DISTINCT FROM i.rests_since AS is_down,
+       {has_dead_letters('infinity')},
        (SELECT a.error_message FROM webhook_delivery_attempts a
          WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
   FROM webhook_incidents i WHERE i.id = ANY (%(ids)s::uuid[])
