@@ -198,6 +198,8 @@ def _describe_trouble(report: IncidentReport) -> str:
     if report.is_endpoint_answering:
         suffix = ", and nothing is missing" if report.account.have_all_arrived else ""
         return f"is answering again{suffix}"
+    if report.incident.is_excused and report.incident.failing_since:
+        return "failed on events that were put on hold"
     return "failed during a problem on our side" if report.incident.is_excused else "is failing"
 
 

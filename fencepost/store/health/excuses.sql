@@ -2,14 +2,15 @@
 
 -- name: excuse_wrong_events
 -- Excuse an incident for as long as all that has failed since its last success is on hold or discarded as wrong.
--- Return the subscriptions for which all of it is discarded. The newest 1,000 failed deliveries stand for all.
+-- What is discarded in another way during a hold stays excused.
+-- Return the subscriptions for which all of it is wrong. The newest 1,000 failed deliveries stand for all.
 WITH
 judged AS MATERIALIZED (
     SELECT i.id, i.subscription_id, f.*
       FROM webhook_incidents i
      CROSS JOIN LATERAL (
            SELECT bool_and(d.is_wrong) AS is_wrong, bool_and(d.is_wrong OR d.is_on_hold) IS TRUE AS is_excused
-             FROM (SELECT {is_type_on_hold(d.event_type)} AS is_on_hold,
+             FROM (SELECT {is_type_on_hold(d.event_type)} OR d.discarded_at IS NOT NULL AND {is_excused} AS is_on_hold,
                           d.discarded_at IS NOT NULL
                           AND (SELECT true FROM webhook_discarded_events x
                                 WHERE x.event_id = d.event_id LIMIT 1) IS TRUE AS is_wrong

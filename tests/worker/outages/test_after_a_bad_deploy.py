@@ -161,6 +161,19 @@ def test_failures_of_events_on_hold_count_only_once_it_is_released(shop, status)
     assert is_blamed(shop, sub)
 
 
+def test_discarding_held_events_from_their_incident_blames_nobody(shop):
+    sub = fail_on_wrong_events(shop, 422)
+    shop.hold("a.*")
+    shop.run(40)
+    page = f"/incidents/{shop.column('SELECT id FROM webhook_incidents')[0]}"
+    assert "failed on events that were put on hold" in shop.read("acme", page)
+    shop.world.calls.post(f"{page}/discard-missing", json={"reason": "wrong"})
+    shop.simulation.finish_bulk_actions()
+    shop.release_holds()
+    shop.run(900, every=300)
+    assert not is_blamed(shop, sub)
+
+
 def test_discard_does_not_excuse_an_endpoint_that_also_fails_on_right_events(shop):
     sub = fail_on_wrong_events(shop, 422)
     shop.publish(1, "c.d", "acme")
