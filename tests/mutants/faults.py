@@ -433,8 +433,8 @@ FAULTS: Final = [
     Fault(
         "a customer who was told of a pause never hears that the endpoint goes on failing",
         "fencepost/store/health/notices.sql",
-        "OR (i.tenant IS NOT NULL AND",
-        "OR (false AND",
+        "OR i.tenant IS NOT NULL AND",
+        "OR false AND",
         (_ACCOUNT, HISTORIES),
     ),
     Fault(

@@ -167,7 +167,7 @@ def test_discarding_held_events_from_their_incident_blames_nobody(shop):
     shop.run(40)
     page = f"/incidents/{shop.column('SELECT id FROM webhook_incidents')[0]}"
     assert "failed on events that were put on hold" in shop.read("acme", page)
-    shop.world.calls.post(f"{page}/discard-missing", json={"reason": "wrong"})
+    shop.world.calls.post(f"{page}/discard-missing", json={})
     shop.simulation.finish_bulk_actions()
     shop.release_holds()
     shop.run(900, every=300)
