@@ -473,6 +473,7 @@ _ALL_REASONS: Final = (
         source=WhereDetected.FAILURE,
         end=EffectOnDelivery.DLQ,
         alert="",
+        stops=False,
         label="The payload was erased",
         operator_text="Its payload was erased, so there is nothing to send",
         blame=("Us", "The payloads were erased."),

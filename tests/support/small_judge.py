@@ -7,7 +7,7 @@ each breach. Nothing of the product is imported.
 from __future__ import annotations
 
 import re
-from itertools import pairwise, product
+from itertools import pairwise, product, starmap
 from math import inf
 from typing import NamedTuple
 
@@ -73,8 +73,10 @@ def _times_down(ledger, endpoint, *, surely):
             run = []
             continue
         run = [each for each in run if not overlaps(endpoint.pauses, each.at, at)] + [request]
-        if surely:  # a passed test starts the count again
-            run = [each for each in run if not any(each.at < t < at for t in endpoint.repairs)]
+        if surely:  # a passed test starts the count again, as does the end of an incident
+            ends = [mail.at for mail in _mail_about(ledger, endpoint, "works again")]
+            restarts = [*endpoint.repairs, *ends]
+            run = [each for each in run if not any(each.at < t < at for t in restarts)]
         has_bad_events = any(each.delivery.requests[0].at < run[0].at for each in run)
         takes = 15 * MINUTE if surely and has_bad_events else MINUTE
         is_wide = sum(each.is_first for each in run) >= 3 or len(run) >= 50
@@ -422,8 +424,10 @@ def a_week_of_daily_failures_pauses(_, endpoint):
 
 @promise
 def mail_shows_our_doubt_if_no_endpoint_has_answered(ledger, endpoint):
-    def is_in_doubt(at):
-        since = min((each.at for each in _counted(ledger, endpoint.streak(at), at)), default=inf)
+    def is_in_doubt(at, with_rejections):
+        failures = _counted(ledger, endpoint.streak(at), at)
+        failures = [each for each in failures if with_rejections or not ledger.is_final(each)]
+        since = min((each.at for each in failures), default=inf)
         answers = [each.at for each in ledger.requests if each.status and each.at <= at]
         answered_at = max(answers, default=-inf)
         tried = [each for each in ledger.requests if answered_at < each.at <= at]
@@ -431,7 +435,9 @@ def mail_shows_our_doubt_if_no_endpoint_has_answered(ledger, endpoint):
         return has_others and answered_at < since <= at
 
     for mail in _mail_about(ledger, endpoint, _BLAME):
-        if (_DOUBT in mail.text) not in map(is_in_doubt, (_written_from(ledger, mail), mail.at)):
+        # An earlier rejection is part of the same failure only if it is recent or had an incident.
+        readings = product((_written_from(ledger, mail), mail.at), (True, False))
+        if (_DOUBT in mail.text) not in starmap(is_in_doubt, readings):
             yield mail.at, mail
 
 
