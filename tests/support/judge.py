@@ -530,6 +530,12 @@ class Judge:
         alerts = [each for _, each in self._ledger.alerts if each["subscription_id"] == endpoint.id]
         return [each["state"] for each in alerts if each["kind"] == kind][-1:] == ["open"]
 
+    def _has_just_failed_during_hold(self, endpoint):
+        """Whether its first failure since a hold began is too new for notices and alerts."""
+        starts = [hold.at for hold in self._ledger.standing_holds]
+        failures = [at for at in endpoint.failures if at > max(starts, default=at)]
+        return bool(failures) and self._ledger.now - failures[0] < ALERTS_EVERY
+
     def _has_just_failed_again(self, endpoint):
         """Whether its first failure since a hold's release is too new for the alerts."""
         releases = [hold.until for hold in self._ledger.holds if hold.until]
@@ -579,6 +585,8 @@ class Judge:
             is_lasting = endpoint.has_filter
         is_lasting = is_lasting and not ledger.was_hold_in_the_way(endpoint)
         if is_lasting and self._is_down(endpoint) and not ledger.is_held(endpoint):
+            if self._has_just_failed_during_hold(endpoint):
+                return
             require(incident.stage == "told", "an outage is told", details)
             is_open = self._is_alert_open(endpoint, "subscription.failing")
             require(is_open or self._has_just_failed_again(endpoint), "an outage is told", details)

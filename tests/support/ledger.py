@@ -275,7 +275,9 @@ class Ledger:
     def is_excused(self, endpoint):
         """Whether all that has failed since its last success is on hold or discarded as wrong."""
         failed = self._failed_events(endpoint)
-        return bool(failed) and all(owed.is_wrong or self.holds_on(owed.event) for owed in failed)
+        if not any(owed.failed_at == endpoint.failures[-1] for owed in failed):
+            return False  # nothing has failed, or last a notice, which is never on hold
+        return all(owed.is_wrong or self.holds_on(owed.event) for owed in failed)
 
     def is_probed(self, endpoint):
         """Whether the endpoint is down, and the workers have had the time to notice."""

@@ -47,6 +47,9 @@ SELECT least(d.next_attempt_at,
   JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.state = 'active'
   LEFT JOIN webhook_incidents i ON i.subscription_id = s.id AND i.closed_at IS NULL
  WHERE d.next_attempt_at IS NOT NULL
+   AND NOT EXISTS (SELECT FROM webhook_deliveries ahead
+                    WHERE s.ordered AND ahead.subscription_id = s.id
+                      AND ahead.position < d.position AND ahead.next_attempt_at IS NOT NULL)
 """
 
 
