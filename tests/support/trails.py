@@ -243,16 +243,14 @@ class ExpectedStats:
         is_replay = False  # of the attempt that is under way, or else of the next
         for before, after in pairwise(trail):
             was_replay = is_replay
-            is_replay = after.state == Fact.REPLAYED or (
-                is_replay and before.state != State.ATTEMPTED
-            )
+            is_replay = _is_replay(after) or (is_replay and before.state != State.ATTEMPTED)
             if within and not within.since <= after.created_at < within.until:
                 continue
             is_tried = any(map(_is_counted_outcome, trail[: after.seq - 1]))
             self._count(before, after, is_replay=was_replay, is_tried=is_tried)
             self._divide(before, after)
             finishes = after.state in FINISHED and before.state != Fact.DISCARDED
-            if finishes and all(r.state != Fact.REPLAYED for r in trail[: after.seq]):
+            if finishes and not any(map(_is_replay, trail[: after.seq])):
                 took = after.created_at - trail[0].created_at
                 self.durations["total"].append(took / timedelta(milliseconds=1))
 
@@ -266,7 +264,8 @@ class ExpectedStats:
             return
         self.counts["received"] += after.state == State.ENCRYPTED
         self.counts["attempts"] += after.state == State.ATTEMPTED
-        for fact in (Fact.FAILED, Fact.REPLAYED, Fact.DISCARDED):
+        self.counts["replayed"] += _is_replay(after)
+        for fact in (Fact.FAILED, Fact.DISCARDED):
             self.counts[fact.lower()] += after.state == fact
         self.counts["lease_expiries"] += after.state == Fact.LEASE_EXPIRED
         self.counts["delivered"] += after.state == State.DELIVERED
@@ -296,6 +295,10 @@ class ExpectedStats:
             self.durations[span.kind].append(took)
             if span.kind in {"waiting", "held"} and waited_for is not None:
                 self.durations[f"waiting_{waited_for}"].append(took)
+
+
+def _is_replay(row: TrailRow) -> bool:
+    return row.state == Fact.REPLAYED and not row.is_brought_forward
 
 
 def _is_counted_outcome(row: TrailRow) -> bool:
