@@ -591,3 +591,8 @@ WORDING_BY_WAIT: Final[Mapping[str, WaitWording]] = {
     "hold": WaitWording("a hold to be released", "on hold", is_deferral=True),
 }
 """A row for each ``timeline.WaitReason``. The trail stores these codes, and health has its own."""
+
+
+RECEIVER_FAULT_CODES: Final = [
+    code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
+]

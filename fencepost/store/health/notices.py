@@ -14,7 +14,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
+from fencepost.deliveries.reasons import RECEIVER_FAULT_CODES
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
 from fencepost.health.diagnosis import DOWN_NOTE
@@ -54,9 +54,7 @@ _NOTICE_CLAIM_PARAMS: Final = {
     "max_counted": MAX_DEAD_LETTERS_COUNTED,
     "mail_after": MAIL_DEAD_LETTERS_AFTER,
     "mail_every": MAIL_DEAD_LETTERS_EVERY,
-    "causes": [
-        code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
-    ],
+    "causes": RECEIVER_FAULT_CODES,
     "unanswered": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE],
     "max_told": MAX_RECIPIENT_ENDPOINTS,
     "warning": CERTIFICATE_WARNING_PERIOD,

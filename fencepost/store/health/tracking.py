@@ -21,7 +21,7 @@ from psycopg import Connection
 from psycopg.errors import QueryCanceled
 from psycopg.rows import args_row
 
-from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
+from fencepost.deliveries.reasons import RECEIVER_FAULT_CODES
 from fencepost.health import incidents
 from fencepost.health.account import Account
 from fencepost.health.incidents import (
@@ -56,9 +56,6 @@ TRAIL_ROWS_PER_BATCH = 50_000
 
 _EVENTS_SEARCHED_QUICKLY: Final = 5_000
 _RECHECK_SETTLED_FOR: Final = timedelta(minutes=15)
-_RECEIVER_FAULT_CODES: Final = [
-    code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
-]
 _COLUMNS_SKIPPED_BY_UPSERT: Final = frozenset(
     {
         "id",
@@ -147,7 +144,7 @@ def update_incidents(
         "upto": upto,
         "pending": pending,
         "stop": stop or last_stop,
-        "causes": _RECEIVER_FAULT_CODES,
+        "causes": RECEIVER_FAULT_CODES,
     }
     outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
     conn.execute(_SQL.reset_planner_settings)

@@ -9,7 +9,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
+from fencepost.deliveries.reasons import RECEIVER_FAULT_CODES
 from fencepost.health.failing_types import MIN_FAILURES, TypeSample, TypeStreak
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import load_named_statements
@@ -22,9 +22,7 @@ _PARAMS: Final = {
     "suspects": 10,
     "of_suspects": 5_000,
     "least": MIN_FAILURES,
-    "errors": [
-        code for code, each in REASON_BY_CODE.items() if each.whose is ResponsibleParty.RECEIVER
-    ],
+    "errors": RECEIVER_FAULT_CODES,
 }
 
 
