@@ -271,7 +271,7 @@ class DeliverySender:
         return replace(failure, delay=max(failure.delay, min_delay))
 
     def _rest_if_asked(self, prepared: PreparedDelivery, failure: LeaseOutcome) -> None:
-        """Begin a rest at once. Its incident tells the other workers, and defers what waits."""
+        """Begin a rest in this worker. The others read it from the incident."""
         is_limited = failure.status == HTTPStatus.TOO_MANY_REQUESTS
         if is_limited and prepared.endpoint.sealed.retry_preset == "three-days":
             seconds = cast("int", failure.detail.get("retry_after_ms", 0)) / 1000

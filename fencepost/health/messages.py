@@ -122,7 +122,7 @@ def mail_topic_for_notice(subscription_id: UUID, kind: str) -> str:
 def describe_failure(
     status: int | None, error: str | None, message: str | None, *, may_be_ours: bool
 ) -> str:
-    """Say what went wrong, and then what to do about it or that the cause may be ours."""
+    """Describe a failure, followed by advice or by our doubt about its cause."""
     advice = _MAY_BE_OURS if may_be_ours else suggest_fix_for_failure(status, error, message)
     return f"{describe_attempt_outcome(status, error)}. {advice}"
 

@@ -45,7 +45,7 @@ class EndpointNotice:
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
         account: what has become of a recovered incident's events.
         stopped_as: ``paused`` or ``off``, if a recovered endpoint has been stopped since.
-        dead_letters: how many it tells of. The last that was counted has ``status`` and ``error``.
+        dead_letters: how many it reports. The last that was counted has ``status`` and ``error``.
         may_be_ours: no endpoint has answered since this one began to fail.
     """
 

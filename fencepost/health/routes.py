@@ -17,6 +17,8 @@ UNANSWERED_ERRORS: Final = frozenset(
     {ErrorClass.DNS, ErrorClass.CONNECT, ErrorClass.TLS, ErrorClass.TIMEOUT, ErrorClass.RESET}
 )
 """The failures that a broken route can cause."""
+ERRORS_THAT_MAY_BE_OURS: Final = [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]
+"""A token endpoint is reached by the same routes."""
 
 MIN_CUSTOMERS: Final = 5
 FAILING_PER_ANSWERING: Final = 4

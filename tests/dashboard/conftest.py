@@ -13,6 +13,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import DatabaseChangePoller
+from fencepost.store.access.identities import create_token
 from support.records import Records
 
 
@@ -102,5 +103,19 @@ def draft(post: Callable[..., Any]) -> Callable[..., str]:
         answer = post(client, f"/{things}", all="1", state="dlq", discarded="0", **scope)
         assert answer.status_code == 303
         return str(answer.location)
+
+    return send
+
+
+@pytest.fixture
+def subscriptions_api(app, records):
+    """Call the API's subscriptions as an admin, and return the answer's JSON."""
+    with records.conn.transaction():
+        _, token = create_token(records.conn, "a", role="admin", life=None, actor="dana")
+
+    def send(method, path="", **body):
+        headers = {"Authorization": f"Bearer {token}"}
+        url = f"/api/v1/subscriptions{path}"
+        return app.test_client().open(url, method=method, json=body, headers=headers).json
 
     return send

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from fencepost.errors import SettingsError
-from fencepost.store.access.identities import create_token
 from fencepost.store.configuration.snapshot import read_all_subscriptions
 from support.commands import Commands
 from support.dashboard import portal_client
@@ -36,19 +35,6 @@ def app(make_app):
 
 
 @pytest.fixture
-def call(app, records):
-    with records.conn.transaction():
-        _, token = create_token(records.conn, "a", role="admin", life=None, actor="dana")
-
-    def send(method, path="", **body):
-        headers = {"Authorization": f"Bearer {token}"}
-        url = f"/api/v1/subscriptions{path}"
-        return app.test_client().open(url, method=method, json=body, headers=headers).json
-
-    return send
-
-
-@pytest.fixture
 def fencepost(environ, db_url):
     return Commands(environ, db_url)
 
@@ -68,27 +54,27 @@ def stored(records):
 
 
 @pytest.mark.parametrize(("fields", "expected"), CASES)
-def test_adding_editing_and_applying_agree(call, apply, fields, expected):
-    assert call("POST", name="b", url=URL, **fields)["retry_statuses"] == expected
-    id_ = call("POST", name="c", url=URL)["id"]
-    assert call("PATCH", f"/{id_}", **fields)["retry_statuses"] == expected
+def test_adding_editing_and_applying_agree(subscriptions_api, apply, fields, expected):
+    assert subscriptions_api("POST", name="b", url=URL, **fields)["retry_statuses"] == expected
+    id_ = subscriptions_api("POST", name="c", url=URL)["id"]
+    assert subscriptions_api("PATCH", f"/{id_}", **fields)["retry_statuses"] == expected
     assert apply() == BOTH
     assert apply(**fields) == expected
 
 
 @pytest.mark.parametrize("fields", [{"ordered": True}, {"success_statuses": [302]}])
-def test_the_default_returns_when_its_obstacle_goes(call, apply, fields):
-    id_ = call("POST", name="b", url=URL, retry_preset="three-days", **fields)["id"]
-    assert call("PATCH", f"/{id_}", **dict.fromkeys(fields))["retry_statuses"] == BOTH
+def test_the_default_returns_when_its_obstacle_goes(subscriptions_api, apply, fields):
+    id_ = subscriptions_api("POST", name="b", url=URL, retry_preset="three-days", **fields)["id"]
+    assert subscriptions_api("PATCH", f"/{id_}", **dict.fromkeys(fields))["retry_statuses"] == BOTH
     apply(**fields)
     assert apply() == BOTH
 
 
 @pytest.mark.parametrize("own", [[], [409]])
-def test_other_changes_keep_a_subscriptions_own_statuses(call, apply, own):
-    id_ = call("POST", name="b", url=URL, retry_statuses=own)["id"]
+def test_other_changes_keep_a_subscriptions_own_statuses(subscriptions_api, apply, own):
+    id_ = subscriptions_api("POST", name="b", url=URL, retry_statuses=own)["id"]
     for fields in ({"name": "c"}, {"ordered": True}):
-        assert call("PATCH", f"/{id_}", **fields)["retry_statuses"] == own
+        assert subscriptions_api("PATCH", f"/{id_}", **fields)["retry_statuses"] == own
     apply(retry_statuses=own)
     assert apply(max_in_flight=2) == own
     assert apply(retry_statuses=None) == BOTH
@@ -108,10 +94,12 @@ def test_forms_commands_and_imports_give_the_default(
     assert list(stored(records).values()) == [BOTH] * 4
 
 
-def test_pages_name_the_statuses_that_are_retried(app, admin, call, records):
+def test_pages_name_the_statuses_that_are_retried(app, admin, subscriptions_api, records):
     portal = portal_client(app, records)
     assert "302, 404, 408" in portal.get("/portal/docs").text
-    id_ = call("POST", name="a", url=URL, tenant="acme", retry_statuses=[401, 403])["id"]
+    id_ = subscriptions_api("POST", name="a", url=URL, tenant="acme", retry_statuses=[401, 403])[
+        "id"
+    ]
     assert "401, 403, 408" in portal.get("/portal/docs").text
     assert "401, 403" in admin.get(f"/subscriptions/{id_}?tab=settings").text
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from fencepost.store.access.identities import create_token
 from fencepost.store.configuration.snapshot import read_all_subscriptions
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.urls import url_warnings
@@ -25,24 +24,11 @@ def app(make_app):
     return make_app(**OURS)
 
 
-@pytest.fixture
-def call(app, records):
-    with records.conn.transaction():
-        _, token = create_token(records.conn, "a", role="admin", life=None, actor="dana")
-
-    def send(method, path="", **body):
-        headers = {"Authorization": f"Bearer {token}"}
-        url = f"/api/v1/subscriptions{path}"
-        return app.test_client().open(url, method=method, json=body, headers=headers).json
-
-    return send
-
-
-def test_null_selects_the_default_when_adding_and_editing(call):
+def test_null_selects_the_default_when_adding_and_editing(subscriptions_api):
     nulls = {name: None for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
     del nulls["retry_preset"]  # null removes a preset
-    usual = call("POST", name="a", url=URL)
-    other = call(
+    usual = subscriptions_api("POST", name="a", url=URL)
+    other = subscriptions_api(
         "POST",
         name="b",
         url=URL,
@@ -53,17 +39,19 @@ def test_null_selects_the_default_when_adding_and_editing(call):
         off_when_gone=False,
     )
     for sub in (
-        call("POST", name="c", url=URL, **nulls),
-        call("PATCH", f"/{other['id']}", **nulls),
+        subscriptions_api("POST", name="c", url=URL, **nulls),
+        subscriptions_api("PATCH", f"/{other['id']}", **nulls),
     ):
         assert {name: sub[name] for name in nulls} == {name: usual[name] for name in nulls}
 
 
-def test_chat_and_alert_subscriptions_default_to_http_post(call, admin, post, records):
-    call("POST", name="alert", url=URL, event_types=["fencepost.*"])
-    call("POST", name="chosen", url=URL, transform="slack", http_method="PUT")
-    call("POST", name="usual", url=URL)
-    call("PATCH", "/" + call("POST", name="edited", url=URL)["id"], transform="teams")
+def test_chat_and_alert_subscriptions_default_to_http_post(subscriptions_api, admin, post, records):
+    subscriptions_api("POST", name="alert", url=URL, event_types=["fencepost.*"])
+    subscriptions_api("POST", name="chosen", url=URL, transform="slack", http_method="PUT")
+    subscriptions_api("POST", name="usual", url=URL)
+    subscriptions_api(
+        "PATCH", "/" + subscriptions_api("POST", name="edited", url=URL)["id"], transform="teams"
+    )
     post(admin, "/subscriptions", name="form", url=URL, transform_kind="slack", http_method="PUT")
     posting = {
         sub.name for sub in read_all_subscriptions(records.conn) if sub.http_method == "POST"
@@ -76,11 +64,11 @@ def test_chat_and_alert_subscriptions_default_to_http_post(call, admin, post, re
 
 @pytest.mark.slow
 def test_every_interface_warns_of_a_placeholder_in_the_url(
-    app, call, admin, post, records, environ, db_url
+    app, subscriptions_api, admin, post, records, environ, db_url
 ):
     url = URL + "/{event.id}"
     fencepost = Commands(environ, db_url)
-    added = call("POST", name="api", url=url)
+    added = subscriptions_api("POST", name="api", url=url)
     (warning,) = added["warnings"]
     for shown in (
         admin.get(f"/subscriptions/{added['id']}?tab=settings").text,
@@ -105,11 +93,14 @@ def test_only_a_name_in_brackets_is_a_placeholder():
 
 @pytest.mark.slow
 def test_every_interface_warns_when_an_edit_sets_ordered_and_keeps_the_preset(
-    call, admin, post, environ, db_url
+    subscriptions_api, admin, post, environ, db_url
 ):
     fencepost = Commands(environ, db_url)
-    ids = {name: call("POST", name=name, url=URL)["id"] for name in ("api", "form", "cli", "json")}
-    edited = call("PATCH", f"/{ids['api']}", ordered=True)
+    ids = {
+        name: subscriptions_api("POST", name=name, url=URL)["id"]
+        for name in ("api", "form", "cli", "json")
+    }
+    edited = subscriptions_api("PATCH", f"/{ids['api']}", ordered=True)
     (warning,) = edited["warnings"]
     assert edited["retry_preset"] == "three-days"
     page = post(admin, f"/subscriptions/{ids['form']}/update", ordered="1").location
@@ -133,6 +124,6 @@ def test_every_interface_warns_when_an_edit_sets_ordered_and_keeps_the_preset(
         {"ordered": True, "max_attempts": 3},
     ],
 )
-def test_an_edit_that_is_unordered_or_chooses_its_retries_has_no_warning(call, fields):
-    added = call("POST", name="a", url=URL)
-    assert call("PATCH", f"/{added['id']}", **fields)["warnings"] == []
+def test_an_edit_that_is_unordered_or_chooses_its_retries_has_no_warning(subscriptions_api, fields):
+    added = subscriptions_api("POST", name="a", url=URL)
+    assert subscriptions_api("PATCH", f"/{added['id']}", **fields)["warnings"] == []

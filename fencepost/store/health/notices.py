@@ -34,8 +34,8 @@ from fencepost.health.notices import (
     NOTICE_DAYS_BEFORE_CERT_EXPIRY,
     EndpointNotice,
 )
-from fencepost.health.routes import UNANSWERED_ERRORS
-from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION, ErrorClass
+from fencepost.health.routes import ERRORS_THAT_MAY_BE_OURS
+from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION
 from fencepost.producer import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_internal_events
 from fencepost.store.health import accounts, mail
@@ -55,7 +55,7 @@ _NOTICE_CLAIM_PARAMS: Final = {
     "mail_after": MAIL_DEAD_LETTERS_AFTER,
     "mail_every": MAIL_DEAD_LETTERS_EVERY,
     "causes": RECEIVER_FAULT_CODES,
-    "unanswered": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE],
+    "unanswered": ERRORS_THAT_MAY_BE_OURS,
     "max_told": MAX_RECIPIENT_ENDPOINTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),

@@ -11,8 +11,13 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.health import routes
-from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName, TriedEndpoint
-from fencepost.models import ErrorClass
+from fencepost.health.routes import (
+    ERRORS_THAT_MAY_BE_OURS,
+    UNANSWERED_ERRORS,
+    Route,
+    RouteName,
+    TriedEndpoint,
+)
 from fencepost.store.health.excuses import withdraw_failures
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
@@ -20,7 +25,7 @@ from fencepost.store.sending.early_retries import probe, retry_current_failures
 
 _SQL = load_named_statements("health/routes.sql")
 
-_ERRORS: Final = {"errors": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]}
+_ERRORS: Final = {"errors": ERRORS_THAT_MAY_BE_OURS}
 _TRAIL_ROWS_SEARCHED: Final = 20_000
 _JUDGED_AFTER_FAILURE_FOR: Final = timedelta(minutes=6)
 
