@@ -110,8 +110,8 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
         print_json(detailed_incident_json(report, for_customer=False))
         return
     click.echo(f"{format_one_line_value(incident_headline(report, for_customer=False))}.\n")
-    if report.waiting_in_words:
-        click.echo(f"{report.waiting_in_words}\n")
+    if waiting := report.describe_waiting():
+        click.echo(f"{waiting}\n")
     counts: dict[str, object] = {}
     for place in Place:
         count = report.account.count_in(place)
@@ -164,8 +164,8 @@ def send_missing(incident_id: UUID, count: int | None, *, as_json: bool) -> None
         click.echo("Use a newer incident, or `fencepost dlq replay`.")
     elif not (result.replay or result.backfills):
         click.echo("Nothing has to be sent again.")
-    if report.waiting_in_words:
-        click.echo(report.waiting_in_words)
+    if waiting := report.describe_waiting():
+        click.echo(waiting)
     if report.subscription.is_stopped or report.is_tenant_paused:
         paused = "tenant" if report.is_tenant_paused else "subscription"
         click.echo(f"Nothing leaves until you resume the {paused}: this incident did not pause it.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -96,22 +96,17 @@ class IncidentReport:
     is_down: bool = False
     next_request_at: datetime | None = None
 
-    @property
-    def waiting_in_words(self) -> str:
-        """Sentences on what its events wait for, besides a pause."""
+    def describe_waiting(self, format_time: Callable[[datetime], str] = format_utc_minute) -> str:
+        """Return sentences on what its events wait for, besides a pause."""
         incident = self.incident
         sentences = [DOWN_NOTE] if self.is_down and not incident.is_excused else []
         if self.is_down and incident.rests_until and incident.down_since == incident.rests_since:
-            sentences = [
-                f"It has asked us to wait until {format_utc_minute(incident.rests_until)}."
-            ]
+            sentences = [f"It has asked us to wait until {format_time(incident.rests_until)}."]
         if clause := self.account.on_hold_in_words:
             sentences.append(f"{clause.capitalize()}, which uses no attempts.")
         elif self.next_request_at and self.account.waiting:
             request = "probe" if self.is_down else "attempt"
-            sentences.append(
-                f"The next {request} is due at {format_utc_minute(self.next_request_at)}."
-            )
+            sentences.append(f"The next {request} is due at {format_time(self.next_request_at)}.")
         if self.account.is_fan_out_behind:
             sentences.append("Events that are not queued yet are not counted.")
         return " ".join(sentences)

@@ -62,6 +62,15 @@ def incident(records, sub):
     return found
 
 
+def test_next_attempt_is_given_in_the_readers_zone(viewer, records, incident):
+    viewer.set_cookie("fencepost_zone", "Asia/Tokyo")
+    due = records.value(
+        "UPDATE webhook_deliveries SET next_attempt_at = fencepost_now() + '1 hour'"
+        " WHERE next_attempt_at IS NOT NULL RETURNING next_attempt_at AT TIME ZONE 'Asia/Tokyo'"
+    )
+    assert f"is due at {due:%Y-%m-%d %H:%M}" in viewer.get(f"/incidents/{incident}").text
+
+
 def deliver_what_is_due(records):
     records.requeue()
     due = "SELECT id FROM webhook_deliveries WHERE next_attempt_at < fencepost_now() + '1 minute'"

@@ -11,7 +11,6 @@ from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import AttemptResult
-from fencepost.text import format_utc_minute
 from support.outages import HOUR, OK, UNAVAILABLE, Receivers
 from support.world import World, forms_of
 
@@ -192,8 +191,8 @@ def test_incident_says_when_its_next_request_is_due(shop, count, request_):
     shop.publish(count, "a.b", "acme")
     shop.run(300, every=30)
     page = shop.read("acme", f"/incidents/{shop.column('SELECT id FROM webhook_incidents')[0]}")
-    promised = re.search(f"The next {request_} is due at (.*? UTC)", page)[1]
+    promised = re.search(f"The next {request_} is due at (.*?)Z", page)[1]
     shop.requests.clear()
     shop.run(500, every=10)
-    sent_at = shop.requests[0].at
-    assert promised in {format_utc_minute(sent_at - timedelta(seconds=lag)) for lag in (0, 15)}
+    sent_at = shop.requests[0].at.astimezone(UTC)
+    assert promised in {f"{sent_at - timedelta(seconds=lag):%F %R}" for lag in (0, 15)}
