@@ -298,6 +298,9 @@ METRIC_LABELS: Final[Mapping[str, str]] = {
     "failed": "failed, will retry",
     "dead": "became dead letters",
     "replayed": "replayed",
+    "retried": "retried",
+    "expired": "expired leases",
+    "backlog": "backlog",
 }
 """The label of each metric, in charts and as a value of the list filter ``counted``."""
 

@@ -27,12 +27,17 @@ AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to
 AuditOutcome: TypeAlias = Literal["done", "denied", "refused"]
 AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome)
 
-COUNT_STATISTIC_NAMES: Final = ("delivered", "failed", "dead", "replayed")
+COUNT_STATISTIC_NAMES: Final = ("delivered", "failed", "dead", "replayed", "retried", "expired")
+BACKLOG_STATISTIC_NAME: Final = "backlog"
 DURATION_STATISTIC_NAMES: Final = (
     *(str(kind) for kind in SegmentKind if kind is not SegmentKind.FENCED),
     "total",
 )
-FILTERABLE_STATISTIC_NAMES: Final = (*COUNT_STATISTIC_NAMES, *DURATION_STATISTIC_NAMES)
+FILTERABLE_STATISTIC_NAMES: Final = (
+    *COUNT_STATISTIC_NAMES,
+    *DURATION_STATISTIC_NAMES,
+    BACKLOG_STATISTIC_NAME,
+)
 """The statistics for which the ``counted`` filter can list the deliveries behind the number."""
 
 MAX_INTEGER_FILTER_VALUE: Final = 2**31 - 1
@@ -426,6 +431,7 @@ class FilterParameter:
         needs_scan: no index serves the filter, so a list scans a limited number of rows per page.
         is_for_dlq: the filter is useful in a list of only dead letters.
         since: the schema revision that workers need in order to run a bulk action with this filter.
+        new_values: the only values that need ``since``, if the filter itself is older.
     """
 
     name: str
@@ -440,6 +446,7 @@ class FilterParameter:
     is_for_dlq: bool = True
     is_in_portal: bool = False
     since: str | None = None
+    new_values: tuple[str, ...] = ()
 
     @property
     def filter_field_name(self) -> str:
@@ -639,6 +646,8 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "a figure that counted it between from and to, such as delivered or in_flight",
             needs_scan=True,
             is_for_dlq=False,
+            since="0130",
+            new_values=("retried", "expired", BACKLOG_STATISTIC_NAME),
         ),
     )
 }

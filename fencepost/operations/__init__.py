@@ -12,6 +12,7 @@ if TYPE_CHECKING:
         accounts,
         audit,
         bulk,
+        counted,
         dead_letters,
         deliveries,
         event_log,
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "accounts", "audit", "bulk", "dead_letters", "deliveries", "event_log",
+    "accounts", "audit", "bulk", "counted", "dead_letters", "deliveries", "event_log",
     "event_types", "health", "holds", "incidents", "logins", "mail", "pauses", "payloads",
     "publishing", "sources", "statistics", "subscriptions", "tenants", "tokens", "users", "workers",
 ]  # fmt: skip

@@ -125,10 +125,9 @@ DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
 """The kinds of duration that make up each timeline segment, in display order."""
 
 
-_NON_FAILURE_DLQ_REASONS: Final = (
-    ErrorClass.CRASH_LOOP,
-    ErrorClass.LEASE_EXPIRED,
-    ErrorClass.LOCAL_ERROR,
+CELLS_OF_DEATHS_WITHOUT_FAILURE: Final = range(
+    COUNTER_ID_BY_DLQ_REASON[ErrorClass.CRASH_LOOP],
+    COUNTER_ID_BY_DLQ_REASON[ErrorClass.LOCAL_ERROR] + 1,
 )
 
 
@@ -194,9 +193,7 @@ class DeliveryMetrics:
     @property
     def retried_failure_count(self) -> int:
         """The number of failures that led to a retry."""
-        expired = sum(
-            self.cells.get(COUNTER_ID_BY_DLQ_REASON[each], 0) for each in _NON_FAILURE_DLQ_REASONS
-        )
+        expired = sum(self.cells.get(cell, 0) for cell in CELLS_OF_DEATHS_WITHOUT_FAILURE)
         return max(0, self.failed - self.dead + expired)
 
     @property

@@ -35,6 +35,13 @@ def bucket_of_duration(ms: float) -> int:
     )
 
 
+def shortest_ms_of_bucket(bucket: int) -> float:
+    """Return the duration at which a bucket begins, in milliseconds."""
+    if bucket == 0:
+        return 0.0
+    return FIRST_BUCKET_MAX_MS * math.exp(LN_OF_BUCKET_GROWTH_FACTOR * (bucket - 1))
+
+
 def representative_ms_of_bucket(bucket: int) -> float:
     """Return the duration that represents a bucket, in milliseconds.
 
@@ -68,6 +75,10 @@ class Histogram:
     def total_count(self) -> int:
         """The number of durations counted."""
         return sum(self.counts.values())
+
+    def count_from(self, first_bucket: int) -> int:
+        """Return the number of durations in this bucket and above."""
+        return sum(count for bucket, count in self.counts.items() if bucket >= first_bucket)
 
     def percentile(self, fraction: float) -> float | None:
         """Return the nearest-rank percentile in milliseconds, or None without data."""

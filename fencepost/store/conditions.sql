@@ -85,6 +85,37 @@ SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS h
 {row}.state = 'REPLAYED' AND {row}.detail ->> 'reason' = 'the endpoint is back'
 AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
 
+-- name: is_local_error(row)
+{row}.state = 'FAILED' AND {row}.detail ->> 'class' = 'local_error'
+
+-- name: ends_no_replay(row)
+-- Whether the attempt that this trail row ends is not one that a replay asked for.
+(SELECT e.state FROM webhook_delivery_attempts e
+  WHERE e.delivery_id = {row}.delivery_id AND e.seq < {row}.seq - 1 AND e.state IN ('ATTEMPTED', 'REPLAYED')
+    AND ({is_brought_forward(e)}) IS NOT TRUE
+  ORDER BY e.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED'
+
+-- name: has_earlier_outcome(row)
+(SELECT true FROM webhook_delivery_attempts e
+  WHERE e.delivery_id = {row}.delivery_id AND e.seq < {row}.seq - 1
+    AND e.state IN ('FAILED', 'LEASE_EXPIRED', 'DELIVERED') AND ({is_local_error(e)}) IS NOT TRUE
+  LIMIT 1) IS TRUE
+
+-- name: trail_rows
+-- Each trail row a of delivery d. OFFSET 0 keeps conditions on their time from the BRIN index,
+-- which would be scanned again for every delivery.
+(SELECT * FROM webhook_delivery_attempts a WHERE a.delivery_id = d.id OFFSET 0) a
+
+-- name: trail_row_pairs
+-- The same, each with the row b before it.
+{trail_rows}
+ CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts b
+                      WHERE b.delivery_id = a.delivery_id AND b.seq = a.seq - 1 OFFSET 0) b
+
+-- name: is_not_first_attempt_success
+-- Excludes deliveries that succeeded at the first attempt (five trail rows), which saves looking up their trails.
+(d.seq > 5 OR d.current_state <> 'DELIVERED')
+
 -- name: subscription_state
 -- The SubscriptionState of subscription s. Off is stored as a pause with off_at.
 CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END
@@ -197,6 +228,12 @@ w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s
 -- The last batch ends a little beyond the current transaction id.
 -- Rows that were restored from another cluster may have higher ids.
 pg_snapshot_xmax(pg_current_snapshot())::text::bigint + 10000
+
+-- name: period_ranges_join
+unnest(%(subs)s::uuid[], %(counted_from)s::timestamptz[]) AS o(id, counted_from)
+ CROSS JOIN unnest(%(minutes)s::integer[], %(since)s::timestamptz[], %(until)s::timestamptz[])
+       AS n(minutes, since, until)
+ CROSS JOIN LATERAL (SELECT n.minutes, greatest(n.since, o.counted_from) AS since, n.until) s
 
 -- name: rollups_in_range_subquery
 -- One subscription's rollups of one period length that start in a time range.

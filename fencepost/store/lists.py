@@ -11,6 +11,7 @@ from psycopg import Connection, sql
 from psycopg.rows import RowFactory
 
 from fencepost.deliveries.filters import (
+    BACKLOG_STATISTIC_NAME,
     COUNT_STATISTIC_NAMES,
     DURATION_STATISTIC_NAMES,
     NO_RESPONSE_STATUS_RANGE,
@@ -45,6 +46,8 @@ _STATE_PREDICATES = (
 
 The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equivalence.
 """
+STATISTICS_OF_TROUBLE = frozenset(COUNT_STATISTIC_NAMES) - {"delivered"}
+"""The statistics that count no delivery that succeeded at its first attempt."""
 MAX_SUCCESS_STATUS = 299
 """The highest 2xx status. Higher ones are failures, which have a partial index."""
 _DELIVERY_PHASE_PREDICATES = {
@@ -220,18 +223,22 @@ def _counted_in_rollup_conditions(
     """
     if scope.until is not None:
         yield sql.SQL(_SQL.created_until_condition), {}
-    if statistic in {"failed", "dead", "replayed"}:
+    if statistic == BACKLOG_STATISTIC_NAME:
+        yield sql.SQL(_SQL.was_in_backlog), {"f_until": scope.until}
+        return
+    if statistic in STATISTICS_OF_TROUBLE:
         yield sql.SQL(_SQL.is_not_first_attempt_success), {}
     params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
     yield (
         sql.SQL(_SQL.is_counted_in_statistic).format(
-            statistic_condition=_counted_in_statistic_sql(statistic)
+            statistic_condition=counted_in_statistic_sql(statistic)
         ),
         params,
     )
 
 
-def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
+def counted_in_statistic_sql(statistic: str) -> sql.Composable:
+    """Return the condition under which a statistic counts the trail row ``a``."""
     if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
         return sql.SQL(getattr(_SQL, f"is_counted_as_{statistic}"))
     is_kept_back = statistic == SegmentKind.KEPT_BACK

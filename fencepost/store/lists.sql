@@ -115,32 +115,40 @@ d.replay_id = %(f_replay)s
 
 -- name: is_counted_in_statistic
 -- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
--- statistics/rollups.sql, that row's own time decides which period it belongs to. Row b is the one before it.
+-- statistics/rollups.sql, that row's own time decides which period it belongs to.
 d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND NOT {is_own_type(d.event_type)}
 AND (SELECT true
-       FROM webhook_delivery_attempts a
-      CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts b
-                           WHERE b.delivery_id = a.delivery_id AND b.seq = a.seq - 1 OFFSET 0) b
-      WHERE a.delivery_id = d.id AND {statistic_condition}
+       FROM {trail_row_pairs}
+      WHERE {statistic_condition}
         AND a.created_at >= coalesce(%(f_since)s::timestamptz, '-infinity')
         AND a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
       LIMIT 1) IS TRUE
 
--- name: is_not_first_attempt_success
--- Excludes deliveries that succeeded at the first attempt (five trail rows), which saves looking up their trails.
-(d.seq > 5 OR d.current_state <> 'DELIVERED')
+-- name: was_in_backlog
+-- Matches the deliveries that were unfinished at a time.
+(d.next_attempt_at IS NOT NULL OR d.updated_at >= %(f_until)s) AND NOT {is_own_type(d.event_type)}
+AND (SELECT a.state NOT IN ('DELIVERED', 'DLQ') FROM {trail_rows}
+      WHERE a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
+      ORDER BY a.seq DESC LIMIT 1)
 
 -- name: is_counted_as_delivered
 a.state = 'DELIVERED'
 
 -- name: is_counted_as_failed
-a.state = 'RETRIED' AND b.state = 'FAILED' AND b.detail ->> 'class' IS DISTINCT FROM 'local_error'
+a.state = 'RETRIED' AND b.state = 'FAILED' AND ({is_local_error(b)}) IS NOT TRUE
 
 -- name: is_counted_as_dead
 a.state = 'DLQ' AND b.state <> 'DISCARDED'
 
 -- name: is_counted_as_replayed
 a.state = 'REPLAYED' AND ({is_brought_forward(a)}) IS NOT TRUE
+
+-- name: is_counted_as_retried
+b.state = 'ATTEMPTED' AND b.detail ->> 'attempt' <> '1' AND ({is_local_error(a)}) IS NOT TRUE
+AND {ends_no_replay(a)} AND {has_earlier_outcome(a)}
+
+-- name: is_counted_as_expired
+a.state = 'LEASE_EXPIRED'
 
 -- name: is_counted_as_total
 a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'

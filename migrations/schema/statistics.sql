@@ -26,6 +26,7 @@ ALTER TABLE webhook_rollups
     ADD CONSTRAINT minutes_are_known CHECK ((minutes = ANY (ARRAY[1, 60]))) NOT VALID;
 ALTER TABLE ONLY webhook_rollups
     ADD CONSTRAINT webhook_rollups_pkey PRIMARY KEY (subscription_id, minutes, starts_at);
+CREATE INDEX webhook_rollups_hours ON webhook_rollups USING btree (date_bin('01:00:00'::interval, starts_at, '1970-01-01 00:00:00+00'::timestamp with time zone)) WHERE (minutes = 60);
 CREATE INDEX webhook_rollups_minutes ON webhook_rollups USING btree (starts_at) WHERE (minutes = 1);
 CREATE TRIGGER webhook_rollups_keep_totals AFTER DELETE ON webhook_rollups FOR EACH ROW WHEN (((old.minutes = 60) AND (old.subscription_id = '00000000-0000-0000-0000-000000000000'::uuid))) EXECUTE FUNCTION webhook_keep_totals();
 CREATE TRIGGER webhook_rollups_reopen AFTER INSERT OR UPDATE ON webhook_rollups FOR EACH ROW WHEN (((new.subscription_id = '00000000-0000-0000-0000-000000000000'::uuid) AND (new.minutes = 1))) EXECUTE FUNCTION webhook_reopen_half_hour();

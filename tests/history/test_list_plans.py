@@ -14,6 +14,7 @@ from uuid import UUID, uuid4
 import psycopg
 import pytest
 from flask import g
+from psycopg import sql
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import MakeSettings
@@ -26,6 +27,7 @@ from fencepost.models import Discard
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries, expiry
 from fencepost.store.history.timelines import read_timelines
+from fencepost.store.lists import filter_to_sql
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.statistics import backlog, dead_groups, endpoints
@@ -362,3 +364,17 @@ def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explain
     scope = DeliveryFilter(since=now - timedelta(minutes=5), until=now)
     deliveries.count_deliveries_up_to_cap(conn, scope)
     assert explained.whole_tables() == []
+
+
+@pytest.mark.parametrize("figure", ["total", "in_flight", "retried", "backlog"])
+def test_list_of_a_figure_cannot_scan_the_trails_index_of_times_for_each_row(records, figure):
+    conn, now = records.conn, records.value("SELECT fencepost_now()")
+    conditions, params = filter_to_sql(DeliveryFilter(counted=figure, since=now, until=now))
+    query = sql.SQL("EXPLAIN SELECT FROM webhook_deliveries d WHERE {}").format(conditions)
+    with conn.transaction(force_rollback=True):
+        conn.execute("SET LOCAL enable_seqscan = off")
+        conn.execute(
+            "ALTER TABLE webhook_delivery_attempts DROP CONSTRAINT webhook_delivery_attempts_pkey"
+        )
+        plan = str(conn.execute(query, params).fetchall())
+    assert "webhook_delivery_attempts_new" not in plan

@@ -97,7 +97,7 @@ def read_rollup_checksum(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
     """Return a cheap checksum that changes whenever the statistics of a time window do."""
-    params = _rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
+    params = rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
     column = _SQL.checksum_column if tenant is None else _SQL.tenant_checksum_column
     return cast(
         "int",
@@ -121,7 +121,7 @@ def read_counters_and_histograms(
     tenant: str | None = None,
 ) -> DeliveryMetrics:
     """Return the counters and duration histograms of a time window."""
-    params = _rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
+    params = rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
     return _query_grouped_metrics(conn, _SQL.single_group_key, params, of).get(
         True, DeliveryMetrics()
     )
@@ -137,7 +137,7 @@ def read_metrics_by_subscription(
 ) -> Mapping[UUID, DeliveryMetrics]:
     """Return a time window's statistics for each of the subscriptions, including idle ones."""
     subscription_ids = list(subs)
-    params = _rollup_window_sql_params(
+    params = rollup_window_sql_params(
         conn, _query_rollup_ids(conn, subscription_ids, tenant), window
     )
     sums = _query_grouped_metrics(conn, _SQL.subscription_group_key, params, of)
@@ -166,7 +166,7 @@ def read_metrics_time_series(
         or (not step % length and figures.round_down_to_period(begins_at, length) == begins_at)
     ]
     sources = read_rollup_ids_for_scope(conn, sub, tenant)
-    params = _rollup_window_sql_params(conn, sources, window, lengths)
+    params = rollup_window_sql_params(conn, sources, window, lengths)
     sums = _query_grouped_metrics(
         conn, _SQL.time_group_key, params | {"step": step, "begins_at": begins_at}, of
     )
@@ -180,7 +180,7 @@ def read_series_by_subscription(
     conn: Connection[Any], window: TimeWindow, step: timedelta, subs: Iterable[UUID], *, tenant: str
 ) -> Mapping[tuple[UUID, int], DeliveryMetrics]:
     """Return the counters of a tenant's subscriptions by id and step number, except empty steps."""
-    params = _rollup_window_sql_params(
+    params = rollup_window_sql_params(
         conn, _query_rollup_ids(conn, list(subs), tenant), window, (HOUR,)
     )
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
@@ -213,7 +213,7 @@ def _query_rollup_ids(
     )
 
 
-def _rollup_window_sql_params(
+def rollup_window_sql_params(
     conn: Connection[Any],
     sources: _CountedSinceByRollupId,
     window: TimeWindow,

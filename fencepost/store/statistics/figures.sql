@@ -42,12 +42,6 @@ SELECT s.id, s.tenant_since
   FROM webhook_subscriptions s
  WHERE s.tenant = %(tenant)s AND (%(subs)s::uuid[] IS NULL OR s.id = ANY (%(subs)s))
 
--- name: period_ranges_join
-unnest(%(subs)s::uuid[], %(counted_from)s::timestamptz[]) AS o(id, counted_from)
- CROSS JOIN unnest(%(minutes)s::integer[], %(since)s::timestamptz[], %(until)s::timestamptz[])
-       AS n(minutes, since, until)
- CROSS JOIN LATERAL (SELECT n.minutes, greatest(n.since, o.counted_from) AS since, n.until) s
-
 -- name: single_group_key
 true
 

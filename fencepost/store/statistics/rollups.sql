@@ -122,7 +122,7 @@ told AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT a.seq, a.created_at,
                   -- Rename these two kinds of row, so that they are not counted as failures or replays.
-                  CASE WHEN {is_local_error} THEN 'our_failure' WHEN {is_brought_forward(a)} THEN 'brought_forward'
+                  CASE WHEN {is_local_error(a)} THEN 'our_failure' WHEN {is_brought_forward(a)} THEN 'brought_forward'
                        ELSE a.state END AS state,
                   (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
                   OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
@@ -185,17 +185,8 @@ happened AS (
     SELECT p.subscription_id, p.minute, p.state,
            -- The attempt that a replay asked for is neither a first attempt nor a retry.
            -- Nor is one that failed on our side.
-           CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure'
-                 AND (p.seq <= 5 OR (SELECT a.state FROM webhook_delivery_attempts a
-                                      WHERE a.delivery_id = p.delivery_id
-                                        AND a.seq < p.seq - 1 AND a.state IN ('ATTEMPTED', 'REPLAYED')
-                                        AND ({is_brought_forward(a)}) IS NOT TRUE
-                                      ORDER BY a.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED')
-                THEN coalesce(p.last_note, '1') <> '1'
-                     AND (SELECT true FROM webhook_delivery_attempts a
-                           WHERE a.delivery_id = p.delivery_id AND a.seq < p.seq - 1
-                             AND a.state IN ('FAILED', 'LEASE_EXPIRED', 'DELIVERED') AND ({is_local_error}) IS NOT TRUE
-                           LIMIT 1) IS TRUE END AS was_retry,
+           CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AND (p.seq <= 5 OR {ends_no_replay(p)})
+                THEN coalesce(p.last_note, '1') <> '1' AND {has_earlier_outcome(p)} END AS was_retry,
            p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
       FROM pair p
      GROUP BY 1, 2, 3, 4, 5
@@ -270,9 +261,6 @@ progress AS (
       FROM reach r
 )
 SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM touched) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
-
--- name: is_local_error
-a.state = 'FAILED' AND a.detail ->> 'class' = 'local_error'
 
 -- name: histogram_cell_number
 g.measure * {width}

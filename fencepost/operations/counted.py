@@ -1,0 +1,167 @@
+"""What is behind a figure: its deliveries, and who is in the tail of a percentile."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.filters import DeliveryFilter, to_absolute_time
+from fencepost.deliveries.grouping import group_by
+from fencepost.deliveries.timeline import Timeline
+from fencepost.operations.context import OperationContext
+from fencepost.operations.statistics import QueryBatch, make_node_query_runner
+from fencepost.stats.counted import (
+    CountedPlace,
+    Figure,
+    FoundDeliveries,
+    add_up_places,
+    sum_places,
+    take_latest,
+)
+from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, END_TO_END_DURATION_NAME, TimeWindow
+from fencepost.stats.histograms import bucket_of_duration
+from fencepost.store.history.deliveries import list_deliveries
+from fencepost.store.history.timelines import read_timelines
+from fencepost.store.statistics import counted
+from fencepost.store.statistics.figures import read_metrics_by_subscription, read_rolled_up_until
+
+MAX_DELIVERIES_LOOKED_UP = 250
+MAX_CAUSES: Final = 5
+
+_CANDIDATES_PER_CAUSE: Final = 2
+_TIMELINES_PER_CAUSE: Final = 7
+
+
+class TailCause(NamedTuple):
+    """A subscription's part of a tail. ``sample`` shows where its end-to-end time went."""
+
+    subscription_id: UUID
+    total: int
+    sample: Sequence[Timeline]
+
+
+class Tail(NamedTuple):
+    """How many durations reach a percentile, and the subscriptions that have most of them."""
+
+    total: int
+    causes: Sequence[TailCause]
+
+
+def find_counted(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> FoundDeliveries:
+    """Find the latest deliveries that ``scope.counted`` counted, however old they are.
+
+    They include a few that are up to one bucket faster than ``scope.min_ms``.
+    """
+    figure = _figure_of(ctx, scope, now, bucket_of_duration(scope.min_ms or 0))
+    as_of = min(make_node_query_runner(ctx, figure.tenant)(read_rolled_up_until))
+    places = _list_places(ctx, figure)
+    latest = _split(ctx, figure, list(take_latest(places, MAX_DELIVERIES_LOOKED_UP)))
+    latest = list(take_latest(latest, MAX_DELIVERIES_LOOKED_UP))
+    found = _find_deliveries(ctx, figure, latest, as_of)
+    return found._replace(is_whole=found.is_whole and sum_places(latest) >= sum_places(places))
+
+
+def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Tail:
+    """Return who has the durations of ``scope.counted`` that reach ``scope.min_ms``."""
+    # A percentile's link rounds down the lower end of its bucket, into the bucket before.
+    first_bucket = bucket_of_duration(scope.min_ms) + 1 if scope.min_ms else 0
+    figure = _figure_of(ctx, scope, now, first_bucket)
+    places = sorted(_list_places(ctx, figure), key=attrgetter("total"), reverse=True)
+    places_by_sub = group_by(_split(ctx, figure, places), attrgetter("subscription_id"))
+    totals = Counter({sub: sum_places(each) for sub, each in places_by_sub.items()})
+    if totals.total() < sum_places(places):  # only the worst times were split
+        totals = _count_in_whole_window(ctx, figure, totals)
+    top = dict(totals.most_common(MAX_CAUSES))
+    samples: Mapping[UUID, Sequence[Timeline]] = {}
+    if figure.name == END_TO_END_DURATION_NAME:
+        sample = [place for sub in top for place in _sample(places_by_sub[sub])]
+        samples = _read_timelines(ctx, figure, _find_deliveries(ctx, figure, sample, now), now)
+    causes = [TailCause(sub, total, samples.get(sub, ())) for sub, total in top.items()]
+    return Tail(max(sum_places(places), totals.total()), causes)
+
+
+def _figure_of(
+    ctx: OperationContext, scope: DeliveryFilter, now: datetime, first_bucket: int
+) -> Figure:
+    """Several subscriptions or tenants are searched as if there were no such filter."""
+    name = str(scope.counted)
+    since = to_absolute_time(scope.since or datetime.fromtimestamp(0, UTC), now)
+    return Figure(
+        name,
+        TimeWindow(since, to_absolute_time(scope.until or now, now)),
+        sub=scope.sub[0] if len(scope.sub) == 1 else None,
+        tenant=scope.tenant[0] if len(scope.tenant) == 1 else ctx.caller.tenant,
+        first_bucket=first_bucket if name in DURATION_KINDS_IN_SEGMENT else 0,
+    )
+
+
+def _list_places(ctx: OperationContext, figure: Figure) -> list[CountedPlace]:
+    on_each_node = make_node_query_runner(ctx, figure.tenant)
+    return add_up_places(on_each_node(lambda conn: counted.list_places(conn, figure)))
+
+
+def _split(ctx: OperationContext, figure: Figure, places: list[CountedPlace]) -> list[CountedPlace]:
+    if figure.sub or figure.tenant:
+        return places
+    parts = ctx.run_on_each_node(lambda conn: counted.split_by_subscription(conn, figure, places))
+    return add_up_places(parts)
+
+
+def _find_deliveries(
+    ctx: OperationContext, figure: Figure, places: Sequence[CountedPlace], as_of: datetime
+) -> FoundDeliveries:
+    on_each_node = make_node_query_runner(ctx, figure.tenant)
+    parts = on_each_node(lambda conn: counted.find_deliveries(conn, figure, places, as_of))
+    ids = frozenset(id_ for part in parts for id_ in part.ids)
+    return FoundDeliveries(ids, all(part.is_whole for part in parts))
+
+
+def _count_in_whole_window(
+    ctx: OperationContext, figure: Figure, partial_totals: Counter[UUID]
+) -> Counter[UUID]:
+    candidates = [sub for sub, _ in partial_totals.most_common(MAX_CAUSES * _CANDIDATES_PER_CAUSE)]
+    kinds = DURATION_KINDS_IN_SEGMENT[figure.name]
+    metrics = QueryBatch(ctx).add_query(
+        read_metrics_by_subscription, figure.window, candidates, of=kinds
+    )()
+    return Counter(
+        {
+            sub: each.duration_histogram(*kinds).count_from(figure.first_bucket)
+            for sub, each in metrics.items()
+        }
+    )
+
+
+def _sample(places: Sequence[CountedPlace]) -> list[CountedPlace]:
+    """Return places of one count each, spread over these in proportion to their totals."""
+    stride = max(1, sum_places(places) / _TIMELINES_PER_CAUSE)
+    sample: list[CountedPlace] = []
+    passed = 0
+    for place in places:
+        passed += place.total
+        sample += [place._replace(total=1)] * (round(passed / stride) - len(sample))
+    return sample
+
+
+def _read_timelines(
+    ctx: OperationContext, figure: Figure, found: FoundDeliveries, now: datetime
+) -> Mapping[UUID, Sequence[Timeline]]:
+    scope = DeliveryFilter(id=tuple(found.ids))
+
+    def read_on_node(conn: Connection[Any]) -> list[tuple[UUID, Timeline]]:
+        rows = list_deliveries(conn, scope, limit=len(scope.id)).rows
+        timelines = read_timelines(conn, rows, now)
+        return [(row.subscription_id, timelines[row.id]) for row in rows if row.id in timelines]
+
+    samples = defaultdict(list)
+    if found.ids:
+        for sub, timeline in chain(*make_node_query_runner(ctx, figure.tenant)(read_on_node)):
+            samples[sub].append(timeline)
+    return samples

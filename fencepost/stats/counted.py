@@ -1,0 +1,82 @@
+"""A figure on a page, and the subscriptions and times in which it counted something."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import chain
+from typing import NamedTuple
+from uuid import UUID
+
+from fencepost.stats.figures import (
+    BUCKETS_PER_DURATION_KIND,
+    CELLS_OF_DEATHS_WITHOUT_FAILURE,
+    DURATION_KINDS_IN_SEGMENT,
+    TimeWindow,
+)
+from fencepost.stats.histograms import OVERFLOW_BUCKET, shortest_ms_of_bucket
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """A count, or the durations of a segment from ``first_bucket`` up."""
+
+    name: str  # a value of the list filter ``counted``
+    window: TimeWindow
+    sub: UUID | None
+    tenant: str | None
+    first_bucket: int = 0
+
+    @property
+    def shortest_ms(self) -> float:
+        """The least duration that it counts."""
+        return shortest_ms_of_bucket(self.first_bucket)
+
+    @property
+    def cells(self) -> Sequence[range]:
+        """The cells of a rollup that add to it."""
+        if self.name == "failed":
+            return [CELLS_OF_DEATHS_WITHOUT_FAILURE]
+        kinds = DURATION_KINDS_IN_SEGMENT.get(self.name, ())
+        starts = (kind * BUCKETS_PER_DURATION_KIND for kind in kinds)
+        return [range(start + self.first_bucket, start + OVERFLOW_BUCKET + 1) for start in starts]
+
+
+class CountedPlace(NamedTuple):
+    """How much a figure counted for one subscription in one minute or hour."""
+
+    subscription_id: UUID
+    since: datetime
+    until: datetime
+    total: int
+
+
+class FoundDeliveries(NamedTuple):
+    """Deliveries behind a figure, and whether those are all."""
+
+    ids: frozenset[UUID]
+    is_whole: bool
+
+
+def add_up_places(parts: Iterable[Iterable[CountedPlace]]) -> list[CountedPlace]:
+    """Add up the places of several nodes. A tenant that moves leaves its statistics behind."""
+    totals = Counter[tuple[UUID, datetime, datetime]]()
+    for sub, since, until, total in chain(*parts):
+        totals[sub, since, until] += total
+    return [CountedPlace(*place, total) for place, total in totals.items()]
+
+
+def sum_places(places: Iterable[CountedPlace]) -> int:
+    """Return how much was counted in these places."""
+    return sum(each.total for each in places)
+
+
+def take_latest(places: Iterable[CountedPlace], limit: int) -> Iterator[CountedPlace]:
+    """Yield the latest places, until they add up to ``limit``."""
+    for place in sorted(places, key=lambda each: each.until, reverse=True):
+        if limit <= 0:
+            return
+        yield place._replace(total=min(place.total, limit))
+        limit -= place.total
