@@ -160,6 +160,9 @@ _QUERIES: Final[Mapping[str, Mapping[str, Query]]] = {
 }
 _ACTIONS: Final = {"deliveries": "replay", "tenants": "pause"}  # to confirm, by section
 _REGION: Final = re.compile(r'hx-get="(/_f/[^"]+)"')
+_PERCENTILE: Final = re.compile(
+    r'data-label="(p99|max)"><a href="([^"]+counted=(total|in_flight))"'
+)
 _NEXT: Final = re.compile(r'rel="next" href="([^"]+)"')
 
 Headers = Mapping[str, Mapping[str, str]]  # by path prefix
@@ -269,7 +272,7 @@ def reads_by_post(samples: Samples) -> Iterator[Address]:
 
 
 def regions_of(app: Flask, page: str, body: str, what: str) -> Iterator[Address]:
-    """Yield the live regions and the next page that a page's HTML refers to."""
+    """Yield the live regions, the next page and the tails that a page's HTML refers to."""
     rules = app.url_map.bind("localhost")
     for url in {html.unescape(each) for each in _REGION.findall(body)}:
         parts = urlsplit(url)
@@ -278,6 +281,9 @@ def regions_of(app: Flask, page: str, body: str, what: str) -> Iterator[Address]
         except HTTPException as error:
             raise BenchmarkError(f"{page} refers to {url}, which has no route") from error
         yield Address(rule.rule, f"of {page}{', ' + what if what else ''}", [url])
+    if page == "/overview" and "against" not in what:
+        for name, url, segment in _PERCENTILE.findall(body):
+            yield Address("/deliveries", f"{name} of {segment}, {what}", [html.unescape(url)])
     for url in _NEXT.findall(body)[:1]:
         yield Address(page, ", ".join(filter(None, (what, "next page"))), [html.unescape(url)])
 

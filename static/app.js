@@ -185,7 +185,9 @@
   async function copy(button) {
     const source = document.querySelector(button.dataset.copy);
     if (!source) return;
-    const text = source.value ?? source.textContent;
+    let text = source.value ?? source.textContent;
+    const open = source.id === "pinned" && byId("panel")?.dataset.open;
+    if (open) text += `${text.includes("?") ? "&" : "?"}open=${open}`;
     if (!(await write(source.id === "secret" ? text : text.trim()))) return;
     const label = button.textContent;
     button.textContent = "Copied";
@@ -249,17 +251,11 @@
     refresh();
   });
 
-  // Filtering replaces only the results, so the export link above them follows the address bar.
-  for (const type of ["pointerdown", "click"]) {
-    document.addEventListener(type, ({ target }) => {
-      if (target.id === "export") target.search = location.search;
-    });
-  }
-
   /* ---- shortcuts: optional, and ignored while typing ---- */
 
   const GO = {
     o: "/overview",
+    i: "/incidents",
     d: "/deliveries",
     q: "/dlq",
     s: "/subscriptions",
@@ -270,6 +266,15 @@
   let wantsPlace = 0;
 
   const click = (selector) => document.querySelector(selector)?.click();
+
+  function go(place) {
+    const path = (root.dataset.prefix ?? "") + place;
+    if (place === GO.r) location.assign(path);
+    else
+      all(".nav a")
+        .find((link) => link.pathname === path)
+        ?.click();
+  }
 
   function step(by) {
     const rows = all("main [data-main]");
@@ -312,7 +317,7 @@
     if (document.querySelector("dialog[open]") || !byId("help")) return;
     const place = Date.now() - wantsPlace < 1500 ? GO[event.key] : null;
     wantsPlace = 0;
-    if (place) click(`.nav a[href$="${place}"]`);
+    if (place) go(place);
     else if (KEYS[event.key]) KEYS[event.key]();
     else return;
     event.preventDefault();

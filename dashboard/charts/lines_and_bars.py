@@ -80,6 +80,12 @@ class LineChartStep:
     count: int | None  # the sample size, if the values come from samples
     title: str
 
+    @property
+    def highest_key(self) -> str | None:
+        """The line that is highest in this step, unless none is above zero."""
+        above_zero = {key: value for key, value in self.values.items() if value}
+        return max(above_zero, key=above_zero.__getitem__, default=None)
+
 
 @dataclass(frozen=True, slots=True)
 class LineChart:

@@ -31,13 +31,13 @@ from fencepost.dashboard.ui.periods import (
     StatisticsPageParams,
     choose_chart_step_size,
     first_chart_step_start,
+    min_ms_of_percentile,
     rollup_bucket_size_at,
 )
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.health import incidents
 from fencepost.health.incidents import Incident
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
@@ -56,7 +56,6 @@ from fencepost.stats.trends import (
     past_backlog_sizes,
 )
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.workers import HEARTBEAT_LATE_AFTER
 from fencepost.store.statistics.endpoints import LAST_RESULT_SCAN_LIMIT
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
@@ -114,17 +113,32 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     "Waiting to retry": "Not due yet, usually because a retry is scheduled.",
     "Dead letters": "Deliveries that were given up, and not yet replayed or discarded.",
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
-    "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
+    "Click a part of a bar or a point of a line for its deliveries. Drag across any chart to zoom "
+    "in; Esc cancels.",
     "Current failure": "Unless it is healthy, the latest failure of a delivery that has not "
     f"arrived since, among the newest {LAST_RESULT_SCAN_LIMIT} and the newest dead letter.",
+    "Expired leases": "How often a worker died or froze while it had a delivery, in this period.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
-    "Workers": f"Alive: last heartbeat within {HEARTBEAT_LATE_AFTER.seconds} s. Late: within "
-    f"{WORKER_HEARTBEAT_TIMEOUT.seconds} s. Silent: within the last hour.",
 }
+
+
+def reliable_percentiles_ms(percentiles: Percentiles | None) -> Mapping[str, float | None]:
+    """Return p50, p95 and p99. The last two are None if there are too few samples."""
+    if percentiles is None:
+        return dict.fromkeys(PERCENTILE_LABELS)
+    has_enough = percentiles.count >= MIN_PERCENTILE_SAMPLES
+    return {
+        "p50": percentiles.p50_ms,
+        "p95": percentiles.p95_ms if has_enough else None,
+        "p99": percentiles.p99_ms if has_enough else None,
+    }
+
+
 CHART_TEMPLATE_CONTEXT: Final[dict[str, Any]] = {
     "defined": METRIC_HELP_TEXTS,
     "segments": TIMELINE_SEGMENT_LABELS,
     "enough": MIN_PERCENTILE_SAMPLES,
+    "reliable": reliable_percentiles_ms,
     "comparisons": COMPARISON_PERIOD_LABELS,
     "max_counted": MAX_BACKLOG_COUNTED,
 }
@@ -319,9 +333,35 @@ class PeriodCharts:
             read_counters_and_histograms, window, period.sub, tenant=period.effective_tenant
         )()
 
-    @cached_property
+    @property
     def delivery_urls_by_outcome(self) -> Mapping[str, Sequence[str]]:
         """For each outcome, the URL of each step's deliveries."""
+        return {name: self.delivery_urls(name) for name in ATTEMPT_OUTCOME_LABELS}
+
+    @property
+    def delivery_urls_by_percentile(self) -> Mapping[str, Sequence[str]]:
+        """For each percentile of the selected segment, the URL of each step's tail."""
+        steps = list(
+            zip(
+                self.delivery_urls(self._period.seg),
+                self.duration_percentile_chart.points,
+                strict=True,
+            )
+        )
+        return {
+            name: [
+                f"{url}&min_ms={min_ms_of_percentile(point.values[name] or 0)}"
+                for url, point in steps
+            ]
+            for name in PERCENTILE_LABELS
+        }
+
+    def delivery_urls(self, figure: str) -> Sequence[str]:
+        """Return, for each step, the URL of the deliveries that a figure counted in it."""
+        return [f"{url}&counted={figure}" for url in self._step_urls]
+
+    @cached_property
+    def _step_urls(self) -> Sequence[str]:
         period = self._period
         counted = self._period.rollup_aligned_window
         # url_for is slow, so call it once and append each time step's parameters by hand.
@@ -332,9 +372,7 @@ class PeriodCharts:
             (since,) = format_time_bound(max(at, counted.since))
             (until,) = format_time_bound(min(at + period.step, counted.until))
             steps.append(f"{url}{separator}from={since}&to={until}")
-        return {
-            name: [f"{step}&counted={name}" for step in steps] for name in ATTEMPT_OUTCOME_LABELS
-        }
+        return steps
 
     @cached_property
     def incidents(self) -> Sequence[Incident]:
@@ -424,15 +462,3 @@ class PeriodCharts:
         return ComparisonSeries(
             name, [values[comparison.earlier_step_index_for(at)] for at, _ in steps], write
         )
-
-
-def reliable_percentiles_ms(percentiles: Percentiles | None) -> Mapping[str, float | None]:
-    """Return p50, p95 and p99. The last two are None if there are too few samples."""
-    if percentiles is None:
-        return dict.fromkeys(PERCENTILE_LABELS)
-    has_enough = percentiles.count >= MIN_PERCENTILE_SAMPLES
-    return {
-        "p50": percentiles.p50_ms,
-        "p95": percentiles.p95_ms if has_enough else None,
-        "p99": percentiles.p99_ms if has_enough else None,
-    }

@@ -90,6 +90,7 @@ class DeliveryRowTimeline:
     """One delivery's timeline."""
 
     received_at: datetime  # when the timeline begins
+    seconds: float  # how long it took, or has taken so far
     stop: float  # where the timeline ends: at the delivery's outcome, or at the current time
     is_open: bool  # the delivery is unfinished, so its timeline keeps growing
     requests: Sequence[AttemptXRange]
@@ -117,6 +118,7 @@ def lay_out_row_timeline(
     stop_at = now if is_open else last_at
     return DeliveryRowTimeline(
         received_at=received_at,
+        seconds=max(0, (stop_at - received_at).total_seconds()),
         stop=x_percent_at(stop_at),
         is_open=is_open,
         requests=[

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
@@ -32,7 +32,8 @@ from fencepost.store.lists import resolve_relative_times
 
 _FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
 _FILTER_PARAMETER_LABELS: Final = {name: each.label for name, each in FILTER_PARAMETERS.items()} | {
-    "status": "status"
+    "status": "status",
+    "min_ms": "took at least",
 }
 _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
     "delivered": {"delivered"},
@@ -144,17 +145,16 @@ def url_with_absolute_times(
 
 
 def _format_filter_value(name: str, value: str, names: Mapping[UUID, str]) -> str:
-    if name == "sub":
-        return names.get(UUID(value), value)
-    if name == "state":
-        return presentation.TRAIL_ROW_STYLES[value.upper()].label
-    if name == "err":
-        return presentation.ERROR_CLASS_LABELS[value]
-    if name == "counted":
-        return presentation.METRIC_LABELS[value]
-    if name == "from":
-        return PRESET_RANGE_LABELS.get(value) or _format_time_bound(value)
-    return _format_time_bound(value) if name == "to" else value
+    formats: Mapping[str, Callable[[], str]] = {
+        "sub": lambda: names.get(UUID(value), value),
+        "state": lambda: presentation.TRAIL_ROW_STYLES[value.upper()].label,
+        "err": lambda: presentation.ERROR_CLASS_LABELS[value],
+        "counted": lambda: presentation.METRIC_LABELS[value],
+        "min_ms": lambda: presentation.format_duration_ms(int(value)),
+        "from": lambda: PRESET_RANGE_LABELS.get(value) or _format_time_bound(value),
+        "to": lambda: _format_time_bound(value),
+    }
+    return formats[name]() if name in formats else value
 
 
 def _format_time_bound(text: str) -> str:

@@ -54,6 +54,7 @@ from fencepost.dashboard.ui import (
     markdown,
     names,
     presentation,
+    scope,
     zones,
 )
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
@@ -66,6 +67,7 @@ from fencepost.resources import resource_path
 from fencepost.settings.values import IMAGE_MIME_TYPES
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
+from fencepost.store.relay.sources import list_sources
 from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import (
@@ -89,7 +91,12 @@ _JINJA_MACRO_FILES: Final = {
 }
 """Macro files, registered as Jinja globals so that a block rendered on its own can use them."""
 _MAX_RUNNING_REPLAYS_SHOWN: Final = 3
-_NAV_SECTION_BY_BLUEPRINT: Final = {"discards": "dlq", "docs": "event_types"}
+_NAV_SECTION_BY_BLUEPRINT: Final = {
+    "discards": "dlq",
+    "replays": "dlq",
+    "holds": "overview",
+    "docs": "event_types",
+}
 """For each blueprint without a navigation link, the blueprint whose link is highlighted instead."""
 _PORTAL_NAV_BY_BLUEPRINT: Final = {"deliveries": "events"}
 
@@ -137,6 +144,13 @@ class NavigationBarData:
         return g.actor.tenant is None and names.any_tenant_exists()
 
     @cached_property
+    def has_sources(self) -> bool:
+        """Whether there is a source."""
+        with suppress(NodeUnreachableError):
+            return bool(list_sources(ctx.conn))
+        return False
+
+    @cached_property
     def running_replays(self) -> Sequence[Replay]:
         """The bulk replays that are running or were paused automatically."""
         with suppress(NodeUnreachableError):
@@ -165,6 +179,9 @@ def init_app(app: Flask) -> None:
         logo=_logo_url,
         all_nodes=current_fleet,
         nodes_unreachable=fleet.unreachable_node_names,
+        has_scope=scope.has_scope,
+        read_scope=scope.read_scope,
+        url_without_scope=scope.url_without_scope,
         picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,
         full_name_of=qualified_subscription_name,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -36,12 +36,13 @@ from fencepost.dashboard.ui.filters import (
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
 from fencepost.dashboard.ui.names import any_tenant_exists, subscription_names_by_id
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import BACKLOG_STATISTIC_NAME, DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import MAX_ROWS_COUNTED, Delivery
+from fencepost.stats.counted import FoundDeliveries
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import count_within_scan_limit, merge_capped_counts
@@ -83,6 +84,7 @@ class DeliveryListPage:
     # The time back to which deliveries were searched, if the search gave up before filling the
     # page.
     looked_to: datetime | None
+    has_gaps: bool  # the rows are only the latest that a figure counted
     url: str
     clear_url: str
     newest_url: str | None
@@ -134,7 +136,8 @@ def read_delivery_list_page(
     params = filter_to_query_params(user_filter)
     preserved_params = preserved_params or {}
     share_url = url_with_absolute_times(conn, endpoint, user_filter, preserved_params)
-    page = _fetch_delivery_page(scope, limit, after=after, before=before)
+    fetch = partial(_fetch_delivery_page, fingerprint, limit=limit, after=after, before=before)
+    page, found = _fetch_or_look_up(scope, fetch, limit, is_backwards=bool(before))
     is_default_window = default_window is not None and user_filter == DeliveryFilter(
         since=default_window
     )
@@ -156,7 +159,10 @@ def read_delivery_list_page(
 
     is_first_page = not (after or before)
     stopped_at = _partial_scan_cutoff_time(page, limit)
-    if stopped_at and is_first_page:  # counting would scan the same rows again
+    if found:
+        count = count_matching_deliveries(replace(scope, id=tuple(found.ids))).count
+        matched = FilterMatchCount(count, found.is_whole)
+    elif stopped_at and is_first_page:  # counting would scan the same rows again
         matched = FilterMatchCount(len(page.rows), False)
     else:
         matched = count_matching_deliveries(scope)
@@ -167,6 +173,7 @@ def read_delivery_list_page(
         rows=page.rows,
         matched=matched,
         looked_to=stopped_at,
+        has_gaps=bool(found and not found.is_whole),
         url=page_url(after=after, before=before),
         clear_url=url_for(endpoint, **preserved_params),
         newest_url=None if is_first_page else page_url(),
@@ -199,10 +206,35 @@ def _read_cursor_params() -> tuple[str | None, str | None]:
     return after, before
 
 
+def _fetch_or_look_up(
+    scope: DeliveryFilter,
+    fetch: Callable[[DeliveryFilter], Page[Delivery]],
+    limit: int,
+    *,
+    is_backwards: bool,
+) -> tuple[Page[Delivery], FoundDeliveries | None]:
+    """Scan for a page. If that stops early, let the statistics say where a figure's rows are."""
+    page = fetch(scope)
+    has_stopped_early = len(page.rows) < limit and (page.prev if is_backwards else page.next)
+    if not has_stopped_early or scope.counted in {None, BACKLOG_STATISTIC_NAME}:
+        return page, None
+    found = ops.counted.find_counted(ctx, scope, g.now)
+    if not found.ids:
+        return page, None
+    looked_up = fetch(replace(scope, id=tuple(found.ids)))
+    if len(looked_up.rows) < len(page.rows):  # the statistics are behind
+        return page, None
+    if found.is_whole:
+        return looked_up, found
+    if is_backwards or len(looked_up.rows) == len(page.rows):
+        return page, None
+    return replace(looked_up, next=scope.sort_key_of(looked_up.rows[-1])), found
+
+
 def _fetch_delivery_page(
-    scope: DeliveryFilter, limit: int, *, after: str | None, before: str | None
+    fingerprint: str, scope: DeliveryFilter, *, limit: int, after: str | None, before: str | None
 ) -> Page[Delivery]:
-    read = partial(process_services().cursor_codec().decode, scope=scope.fingerprint())
+    read = partial(process_services().cursor_codec().decode, scope=fingerprint)
     is_from_end = before == LAST_PAGE_CURSOR
     return ops.deliveries.list_delivery_page(
         ctx,

@@ -131,7 +131,7 @@ class StatisticsPageParams:
             "sub": sub or self.sub,
             "from": read.format_time_bound(window.since),
             "to": None if self.until is None else read.format_time_bound(window.until),
-            "min_ms": None if from_ms is None else int(from_ms / (1 + MAX_RELATIVE_ERROR)),
+            "min_ms": None if from_ms is None else min_ms_of_percentile(from_ms),
             "counted": metric,
         }
         return url_for("deliveries.index", **params)
@@ -140,6 +140,11 @@ class StatisticsPageParams:
         """Return the parameters that filter a delivery list to this period."""
         params = self.query_params(sub=None, seg=None, vs=None)
         return {"from": self.start_as_url_param, **params}
+
+
+def min_ms_of_percentile(ms: float) -> int:
+    """Return the list filter that takes in all durations that a percentile stands for."""
+    return int(ms / (1 + MAX_RELATIVE_ERROR))
 
 
 def rollup_bucket_size_at(at: datetime) -> timedelta:

@@ -81,16 +81,10 @@ def read_subscription_table(
     state: str | None = None,
     name: str | None = None,
     limit: int,
-    survey: UnhealthySubscriptions | None = None,
-    then: Sequence[UUID] = (),
 ) -> SubscriptionTable:
-    """Load the table of subscriptions.
-
-    Pass ``survey`` if it is already loaded. The ids in ``then`` rank after the unhealthy ones.
-    """
-    if survey is None:
-        survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
-    worst = list(dict.fromkeys([*survey.ids_worst_first(), *then]))
+    """Load the table of subscriptions."""
+    survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
+    worst = survey.ids_worst_first()
     unexamined = 0
     if state and state != HealthStatus.PAUSED:
         worst = survey.ids_with_health(HealthStatus(state))

@@ -23,6 +23,7 @@ from fencepost.dashboard.ui.names import (
     subscription_names_by_id,
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows
+from fencepost.dashboard.ui.tail import summarize_tail
 from fencepost.dashboard.views.overview import has_no_deliveries
 from fencepost.models import delivery_phase
 
@@ -42,6 +43,7 @@ def index() -> Response:
         "deliveries/list.html",
         url=listing.url,
         listing=listing,
+        tail=summarize_tail(listing.scope),
         ids=encode_ids_for_url(row.id for row in listing.rows),
         drawn=DeliveryListRows.with_auto_fit_time_axis(
             listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 from uuid import UUID
 
@@ -38,11 +39,16 @@ blueprint = Blueprint("incidents", __name__)
 @also_in_portal
 def index() -> Response:
     """List incidents, newest first."""
-    names = ("sub", "unsettled") if is_portal_request() else ("tenant", "sub", "unsettled")
+    names = (
+        ("sub", "unsettled")
+        if is_portal_request()
+        else ("tenant", "sub", "from", "to", "unsettled")
+    )
     filter_params: dict[str, Any] = {
         name: request.args[name] for name in names if request.args.get(name)
     }
     scope, fingerprint = incidents.read_incident_filter(MultiDict(filter_params))
+    scope = replace(scope, since=None, lasted_to=scope.since)  # also those that began earlier
     cursors = process_services().cursor_codec()
     after = request.args.get("after") or None
     page = ops.incidents.list_incident_page(

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import cache
+from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -38,7 +38,6 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
-from fencepost.dashboard.ui.subscription_table import SubscriptionTable, read_subscription_table
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
 from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind
@@ -78,11 +77,8 @@ from fencepost.store.statistics.trends import list_overdue_deliveries
 
 blueprint = Blueprint("overview", __name__)
 
-_MAX_SUBSCRIPTION_ROWS: Final = 10
 _MAX_OVERDUE_DELIVERY_ROWS: Final = 50
 _ONE_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
-# Tables refresh at this interval, because deliveries become due without any write.
-_TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
 _RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
 _MAX_UNHEALTHY_NAMES_SHOWN: Final = 3
 _MAX_STALLED_INCIDENTS_READ: Final = 50
@@ -111,7 +107,7 @@ def index() -> Response:
         **_common_template_context(period),
         **tiles,
         charts=charts,
-        **_tables_context(period, tiles["overview"]),
+        read_retries=partial(_read_retries, period, tiles["overview"]),
     )
 
 
@@ -192,25 +188,17 @@ def charts() -> Response:
 @requires_role("viewer")
 @coalesce_identical_requests
 def refresh_tables() -> Response:
-    """Refresh the tables of workers and subscriptions."""
+    """Refresh the subscriptions that retry most."""
     period = read_period()
-    context = _tables_context(period)
-    rows = [(row.worker_id, row.leases, row.health) for row in context["workers"].rows]
     checksum = ops.statistics.query_nodes_and_merge(
         ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
-    )
-    version = (
-        period.query_params(),
-        checksum,
-        rows,
-        _intervals_since_epoch(_TABLE_REFRESH_INTERVAL),
     )
     return render_block_or_304(
         "overview/index.html",
         "tables",
-        version=version,
+        version=(period.query_params(), checksum, _intervals_since_epoch(_ONE_MINUTE)),
         **_common_template_context(period),
-        **context,
+        read_retries=partial(_read_retries, period),
     )
 
 
@@ -249,36 +237,16 @@ def _metric_tiles_context(
     }
 
 
-def _tables_context(
+def _read_retries(
     period: StatisticsPageParams, overview: Overview | None = None
-) -> dict[str, Any]:
-    """Return the context for the tables, reusing the tiles' data if available."""
-
-    @cache
-    def unhealthy_subscriptions() -> UnhealthySubscriptions:
-        if overview is not None:
-            return overview.verdict.survey
-        return ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
-
-    @cache
-    def retries_by_subscription() -> RetryRatesBySubscription:
-        figures = overview.figures if overview else None
-        return read_top_retrying_subscriptions(
-            period, unhealthy_subscriptions().ids_worst_first(), figures
-        )
-
-    def subscription_table() -> SubscriptionTable:
-        retrying = [row.id for row, _ in retries_by_subscription().rows]
-        return read_subscription_table(
-            period, limit=_MAX_SUBSCRIPTION_ROWS, survey=unhealthy_subscriptions(), then=retrying
-        )
-
-    workers = overview.workers if overview else _summarize_workers(read_status(ctx, "workers"))
-    return {
-        "workers": workers,
-        "read_table": subscription_table,
-        "read_retries": retries_by_subscription,
-    }
+) -> RetryRatesBySubscription:
+    """Return the subscriptions that retry most, reusing the tiles' data if available."""
+    if overview:
+        survey = overview.verdict.survey
+    else:
+        survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
+    figures = overview.figures if overview else None
+    return read_top_retrying_subscriptions(period, survey.ids_worst_first(), figures)
 
 
 def _intervals_since_epoch(length: timedelta) -> int:

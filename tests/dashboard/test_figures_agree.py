@@ -197,6 +197,18 @@ def check_links(api, page, whole, each):
         assert all(longest[id_] >= exact * (1 - 2 * MAX_RELATIVE_ERROR) - 1 for id_ in slow), kind
 
 
+def shown(viewer, url):
+    """Return the deliveries on all pages of a list."""
+    ids = []
+    while url:
+        page = viewer.get(html.unescape(url)).text
+        ids += map(UUID, re.findall(r'<tr id="row-([^"]+)"', page))
+        assert 'data-testid="looked"' not in page, url
+        url = find(r'rel="next"\s+href="([^"]+)"', page)
+    assert ids == sorted(set(ids), reverse=True)
+    return set(ids)
+
+
 def check_bars(api, history, page, sub, tenant):
     """Follow the last link of each outcome in the chart's table."""
     table = page.split('id="outcomes-table"')[1].split("</table>")[0]
@@ -261,6 +273,32 @@ def test_every_page_and_interface_agrees_with_the_trail(
     page = portal_client(app, records).get(f"/portal/subscriptions/{erp}").text
     expected = percent(counts["delivered"], counts["delivered"] + counts["failed"])
     assert find(r'data-testid="success">.*?<b>([^<]+)', page) == expected
+
+
+def test_statistics_find_the_deliveries_that_a_scan_does_not_reach(
+    app, viewer, records, monkeypatch
+):
+    history = History(records, 3)
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    window = TimeWindow(history.began, history.now + MINUTE)
+    counts = {"failed": "retried", "retried": "retries", "expired": "lease_expiries"}
+    counts |= {name: name for name in ("delivered", "dead", "replayed")}
+    expected = {}
+    for sub, tenant in ((None, None), (history.subs["erp"], None), (None, "acme")):
+        query = urlencode({"from": "-6h", "sub": sub or "", "tenant": tenant or ""})
+        _, each = history.expected_stats(window, sub, tenant)
+        for name, figure in counts.items():
+            url = f"/deliveries?{query}&counted={name}"
+            expected[url] = {id_ for id_ in each if each[id_].counts[figure]}
+            assert listed(api, url) == expected[url], url
+        page = viewer.get(f"/overview?{query}").text
+        for url in re.findall(r'data-label="max"><a href="([^"]+)"', page):
+            expected[url] = listed(api, url)
+    assert sum(map(bool, expected.values())) > 35
+    for name in ("TRAIL_LOOKUP", "SCATTERED_ROWS", "SINGLE_TENANT"):
+        monkeypatch.setattr(f"fencepost.store.history.deliveries.{name}_SCAN_LIMIT", 1)
+    for url, ids in expected.items():
+        assert not ids or shown(viewer, url) == ids, url
 
 
 def test_successful_replay_does_not_count_as_a_retry(viewer, records):

@@ -25,6 +25,7 @@ from fencepost.store.statistics import endpoints, figures
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support import ROOT
 from support.dashboard import assert_nothing_internal, portal_client, tiles
+from support.factories import pass_time
 from support.records import add_minute
 from support.transitions import roll
 from support.waiting import eventually
@@ -150,6 +151,7 @@ def test_fleet_pages_match_a_single_database(staged, clients):
     for path in (
         f"/overview?{window}&vs=previous",
         f"/overview?{window}&tenant=acme",
+        f"/deliveries?{window}&counted=in_flight&min_ms=10",
         *(f"/subscriptions?{window}&sort={sort}" for sort in ("failing", "waiting", "p95", "dlq")),
         "/subscriptions?state=failing&" + window,
         "/subscriptions/{all}?" + window,
@@ -327,6 +329,25 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
     )
     assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
     assert outages.find_endpoint_outage_start(fleet.b.records.conn, sub, both) == hour
+
+
+def test_tail_is_found_when_its_rollups_are_on_another_node(fleet, new_app, monkeypatch):
+    monkeypatch.setattr("fencepost.store.history.deliveries.TRAIL_LOOKUP_SCAN_LIMIT", 1)
+    sub = fleet.a.records.subscription().id
+    client = new_app(fleet.a).test_client()
+    client.set_cookie("fencepost_session", fleet.a.records.user())
+    fleet.catch_up()
+    slow, *_ = fleet.b.records.deliveries(sub)
+    fleet.b.records.send(slow, 503)
+    pass_time(fleet.b.records.conn, 30)
+    fleet.b.records.send(slow, 200)
+    fleet.b.records.deliveries(sub, 3)
+    roll(fleet.b.records.conn)
+    for row in fleet.b.records.conn.execute("DELETE FROM webhook_rollups RETURNING *").fetchall():
+        fleet.a.rows(f"INSERT INTO webhook_rollups VALUES ({', '.join(['%s'] * len(row))})", *row)
+    page = client.get("/deliveries?counted=total&min_ms=20000&to=2100-01-01").text
+    assert re.findall(r'<tr id="row-([^"]+)"', page) == [str(slow)]
+    assert "orders</b>: 1 of 1, waiting to retry" in page
 
 
 def test_a_success_on_one_node_ends_only_the_failures_before_it():

@@ -96,11 +96,13 @@ def page_paths(records: Records) -> PagePaths:
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
-        "overview.index": ["/overview", f"/overview?tenant={TENANT}"],
+        "overview.index": [
+            "/overview", f"/overview?tenant={TENANT}", "/overview?from=-15m&vs=previous",
+        ],
         "overview.longest_waiting": ["/overview/waiting"],
         "deliveries.index": [
             "/deliveries", f"/deliveries?sub={sub.id}&state=dlq&code=404",
-            "/deliveries?q=nothing-like-it",
+            "/deliveries?q=nothing-like-it", "/deliveries?counted=in_flight&min_ms=100",
         ],
         "deliveries.show": [
             f"/deliveries/{waiting}", shown, f"{shown}?scale=compressed", f"{shown}?attempt=1",

@@ -33,6 +33,7 @@ _CONDITION_BY_FILTER = {
     "tenant": _SQL.tenant_condition,
     "since": _SQL.since_condition,
     "until": _SQL.until_condition,
+    "lasted_to": _SQL.lasted_to_condition,
 }
 
 _MAX_LISTED_REPLAYS: Final = 20
@@ -40,7 +41,7 @@ _MAX_LISTED_REPLAYS: Final = 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncidentFilter:
-    """Which incidents to list. The times apply to the first failure.
+    """Which incidents to list. ``since`` and ``until`` apply to the first failure.
 
     ``only="stalled"`` selects unsettled incidents whose subscription is paused or has recovered.
     """
@@ -49,6 +50,7 @@ class IncidentFilter:
     tenant: str | None = None
     since: datetime | None = None
     until: datetime | None = None
+    lasted_to: datetime | None = None  # its trouble was not over by then
     only: Literal["unsettled", "stalled"] | None = None
 
 

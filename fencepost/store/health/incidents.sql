@@ -22,6 +22,9 @@ i.id >= fencepost_uuid7_floor(%(since)s) AND i.began_at >= %(since)s
 -- name: until_condition
 i.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND i.began_at < %(until)s
 
+-- name: lasted_to_condition
+(i.settled_at IS NULL OR coalesce(i.recovered_at, i.settled_at) >= %(lasted_to)s)
+
 -- name: is_unsettled
 i.settled_at IS NULL
 

@@ -58,7 +58,6 @@ class BacklogCounts:
         on_hold: deferred until a hold is released.
         in_outbox: events that await fan-out, and so have no deliveries yet.
         dead: in the DLQ and not discarded.
-        dead_lately: the part of ``dead`` that entered within ``RECENT_FAILURE_WINDOW``.
         oldest_due_at: ignores paused deliveries.
         oldest_dead_at: also None if too many discarded deliveries precede it.
     """
@@ -71,7 +70,6 @@ class BacklogCounts:
     in_outbox: int
     in_flight: int
     dead: int
-    dead_lately: int
     oldest_due_at: datetime | None
     next_due_at: datetime | None
     oldest_dead_at: datetime | None
@@ -89,7 +87,7 @@ class BacklogCounts:
     @classmethod
     def merge_from_nodes(cls, parts: Sequence[BacklogCounts]) -> BacklogCounts:
         """Add up the backlogs of several nodes."""
-        counts = (*BACKLOG_COUNT_FIELDS, "in_outbox", "dead", "dead_lately")
+        counts = (*BACKLOG_COUNT_FIELDS, "in_outbox", "dead")
         return cls(
             **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
             oldest_due_at=earliest_time(part.oldest_due_at for part in parts),
@@ -208,7 +206,6 @@ def read_backlog(
         "subs": list(read_rollup_ids_for_scope(conn, sub, tenant)),
         "maximum": maximum,
         "max_dead": maximum if counts_dead else 0,
-        "lately": RECENT_FAILURE_WINDOW,
         "few": _OLDEST_DLQ_SCAN_LIMIT,
     }
     return cast("BacklogCounts", fetch_one(conn, BacklogCounts, query, params))

@@ -125,12 +125,6 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
                  -- This order matches the index of dead letter groups, which allows an index-only scan.
                  ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
                  LIMIT %(max_dead)s) c) AS dead,
-       (SELECT count(*)
-          FROM (SELECT
-                  FROM webhook_deliveries d
-                 WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {time_index_scope}
-                 ORDER BY d.dead_at DESC
-                 LIMIT %(max_dead)s) c) AS dead_lately,
        -- The oldest dead letter that is not discarded, searched for among the oldest few only.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at

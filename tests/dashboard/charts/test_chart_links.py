@@ -37,6 +37,36 @@ def listed(page):
     return re.findall(r'<tr id="row-([^"]+)"', page)
 
 
+def compared(page):
+    """Return the earlier period's end-to-end percentiles, maximum and count."""
+    row = page.split('data-earlier="total"')[1].split("</tr>")[0]
+    return re.findall(r"<td[^>]*>([^<]*)</td>", row)
+
+
+@pytest.mark.slow
+def test_points_of_the_lines_open_their_deliveries(viewer, records, sub, now):
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
+    stop_time(records.conn, now - 9 * MINUTE)
+    fast, slow = records.deliveries(sub, 2)
+    records.send(fast, 200)
+    records.send(slow, 503)
+    stop_time(records.conn, now - 5 * MINUTE)
+    records.send(slow, 200)
+    records.send(records.deliveries(sub)[0], 404)
+    stop_time(records.conn, now)
+    roll(records.conn)
+    page = viewer.get("/overview?from=-15m").text
+
+    def behind_points(chart):
+        drawn = page.split(f'data-testid="chart-{chart}"')[1].split('class="xs"')[0]
+        urls = re.findall(r'<a href="([^"]*)" tabindex="-1">', drawn)
+        assert all(f'<a href="{url}">' in page for url in urls), "the table has them too"
+        return [listed(viewer.get(html.unescape(url)).text) for url in urls]
+
+    assert behind_points("retries") == [[str(slow)]]
+    assert behind_points("backlog") == [[str(slow)]] * 4
+
+
 @pytest.mark.slow
 def test_a_bar_and_its_row_open_the_same_deliveries(viewer, records, sub, now):
     for minutes, count in ((9, 1), (5, 3)):
@@ -85,7 +115,24 @@ def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, rec
     assert "delivered, last week (hourly)" in page
     assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"10"}
     assert "+0 % vs last week" in page
-    assert 'data-label="p95, last week">10 ms<' in page
+    assert compared(page) == ["10 ms", "10 ms", "10 ms", "10 ms", "600"]
+
+
+@pytest.mark.parametrize(
+    ("count", "cells"),
+    [(0, ["too little data", "0"]), (19, ["10 ms", "too little data", "19"])],
+)
+def test_comparison_says_when_yesterday_has_too_little_data(
+    viewer, records, sub, now, count, cells
+):
+    records.deliveries(sub)
+    cell = DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(10)
+    add_minute(records, sub, now - MINUTE, delivered=150, cells={cell: 150})
+    if count:
+        add_minute(records, sub, now - DAY - MINUTE, delivered=count, cells={cell: count})
+    page = viewer.get("/overview?from=-15m&vs=day").text
+    assert compared(page) == cells
+    assert "Yesterday has too little data" in page
 
 
 def test_backlog_chart_shows_the_window_and_the_previous_period(viewer, records, sub, now):

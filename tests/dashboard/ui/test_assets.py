@@ -43,9 +43,11 @@ BUDGETS = {
     "renewal.js": (5_000, 2_100),
     "rows.css": (6_500, 2_300),
     "rows.js": (1_000, 500),
+    "scope.js": (1_000, 600),
     "selection.css": (1_200, 600),
     "selection.js": (5_000, 2_000),
     "session.js": (1_300, 800),
+    "shares.css": (1_200, 600),
     "subscriptions.css": (2_000, 800),
     "window.js": (1_200, 650),
 }

@@ -132,7 +132,7 @@ def test_broken_filter_affects_health_until_its_dead_letters_are_discarded(
         "UPDATE webhook_subscriptions SET name = 'b', updated_at = fencepost_now()"
     )
     assert seen(records, sub) == ("degraded", "filter_failed")
-    assert "1 subscription is degraded" in as_role("admin").get("/overview").text
+    assert "The subscription is degraded" in as_role("admin").get("/overview").text
     for id_ in dead:
         records.discard(id_)
     assert seen(records, sub) == ("recovering", "failed")

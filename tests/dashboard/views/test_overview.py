@@ -102,21 +102,31 @@ def test_paused_subscriptions_backlog_is_labelled_paused(
     assert tiles(page)["waiting"][0] == "2"
     assert "2 paused" in page
     assert "Oldest waiting" not in page
-    assert "1 is paused" in page
+    assert "The subscription is paused" in page
+    assert "is not failing" not in page
 
 
-def test_dlq_tile_counts_the_last_hours_new_dead_letters(
-    viewer: FlaskClient, records: Records
-) -> None:
+def test_each_figure_follows_the_period_or_says_now(viewer, records):
+    now = records.value("SELECT fencepost_now()")
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
     sub = records.subscription().id
-    old, _ = records.dead(sub, 2)
-    before = "dead_at = dead_at - interval '2 hours'"
-    records.conn.execute(f"UPDATE webhook_deliveries SET {before} WHERE id = %s", (old,))
-    page = viewer.get("/overview").text
-    assert tiles(page)["dlq"][0] == "2"
-    link = re.search(r'href="([^"]*)">1 of them in the last hour', page)
-    assert link is not None
-    assert matches(viewer, html.unescape(link[1])) == "1"
+    stop_time(records.conn, now - 120 * MINUTE)
+    records.dead(sub, 3)
+    (lost,) = records.deliveries(sub)
+    records.attempt(records.claim(lost))
+    records.expire(lost)
+    stop_time(records.conn, now)
+    records.dead(sub, 1)
+    roll(records.conn)
+    page = viewer.get("/overview?from=-3h&to=-1h").text
+    found = tiles(page)
+    assert [found[name][0] for name in ("dlq", "died", "expired")] == ["4", "3", "1"]
+    assert [matches(viewer, found[name][1]) for name in ("died", "expired")] == ["3", "1"]
+    for label in ("Now:", "Backlog now", "Dead letters now", "Needs attention now"):
+        assert f">{label}<" in page
+    page = viewer.get("/overview?from=-1h").text
+    assert [tiles(page)[name][0] for name in ("dlq", "died", "expired")] == ["4", "1", "0"]
+    assert "Now:" not in page
 
 
 def test_delivered_tile_shows_a_rate_and_compares_with_the_previous_period(
@@ -144,7 +154,7 @@ def test_delivered_tile_shows_a_rate_and_compares_with_the_previous_period(
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview?from=-1h").text
     assert ">6.1 a minute" in page, "the rate counts only the subscription's lifetime"
-    assert '"num">6.1<' in page
+    assert '"num">6.1<' in viewer.get("/subscriptions?from=-1h").text
 
 
 def test_charts_and_their_tables_match_the_rollups(viewer: FlaskClient, records: Records) -> None:
@@ -323,7 +333,9 @@ def test_subscription_is_marked_failing_by_the_rule_shown_on_the_page(
     roll(records.conn)
     page = viewer.get("/overview").text
     assert bool(re.search("1 of 2 subscriptions is failing|That subscription", page)) is fails
-    first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
+    first = (
+        viewer.get("/subscriptions").text.split('class="table subs"')[1].split('<tr id="row-')[1]
+    )
     assert ("Failing</span>" in first) is fails
     assert "10 attempts in a row have failed, or all for 60 s, or 50% of those" in page
 

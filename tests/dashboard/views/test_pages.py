@@ -17,6 +17,7 @@ from fencepost.store.statistics import dead_groups
 from support.example_pages import PUBLIC_PAGES, PagePaths, page_paths, pages
 from support.factories import stop_time
 from support.records import Records
+from support.transitions import roll
 
 HX = {"HX-Request": "true"}
 
@@ -305,7 +306,11 @@ def test_html_in_names_and_queries_is_escaped(admin: FlaskClient, records: Recor
     hostile = "<img src=x onerror=alert(1)>\"'</script>"
     sub = records.subscription(hostile)
     (delivery,) = records.deliveries(sub.id)
+    records.send(delivery, 503)
+    records.send(delivery, 200)
+    roll(records.conn)
     for path in ("/overview", "/deliveries", f"/deliveries/{delivery}", "/subscriptions",
+                 "/deliveries?counted=total&min_ms=0",
                  f"/subscriptions/{sub.id}", f"/deliveries?sub={sub.id}"):  # fmt: skip
         page = admin.get(path).text
         assert "&lt;img src=x" in page

@@ -34,6 +34,11 @@ def test_sources_page_has_an_empty_state_and_an_unknown_source_gets_404(viewer):
     assert viewer.get("/sources/billing").status_code == 404
 
 
+@pytest.mark.usefixtures("ours")
+def test_navigation_has_sources_once_there_is_one(viewer):
+    assert 'href="/sources"' in viewer.get("/audit").text
+
+
 def test_a_failing_source_is_explained_on_its_pages_and_in_the_metrics(viewer, shop, ours):
     shop.conn.execute("DROP TABLE fencepost_outbox")
     relay_all(ours)

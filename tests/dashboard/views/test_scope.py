@@ -1,0 +1,63 @@
+"""The navigation keeps tenant, subscription and period, and lists only what is in use."""
+
+import html
+import re
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from support.factories import pass_time
+from support.transitions import make_failing
+
+PAGES = ("/overview", "/incidents", "/deliveries", "/dlq")
+
+
+def navigation(page):
+    """Return the query of each link, by its path."""
+    nav = page.split('aria-label="Main"')[1].split("</nav>")[0]
+    urls = (urlsplit(html.unescape(url)) for url in re.findall(r'<a href="([^"]+)"', nav))
+    return {url.path: parse_qs(url.query) for url in urls}
+
+
+@pytest.mark.parametrize("path", PAGES)
+def test_scope_stays_on_the_way_to_the_other_pages_until_it_is_cleared(viewer, records, path):
+    sub = records.subscription(tenant="acme").id
+    scope = f"tenant=acme&sub={sub}&from=-7d&to=-1h"
+    page = viewer.get(f"{path}?{scope}&type=invoice.paid").text
+    links = navigation(page)
+    assert {path: query for path, query in links.items() if query} == dict.fromkeys(
+        PAGES, parse_qs(scope)
+    )
+    bar = page.split('class="filters"')[1].split("</form>")[0]
+    assert re.findall(r"<span data-value>(acme|Last 7 days)", bar)[-1] == "Last 7 days"
+    assert re.search(r'id="clear-scope"\s+href="([^"]+)"', bar)[1] == f"{path}?type=invoice.paid"
+    assert not any(navigation(viewer.get(path).text).values())
+
+
+def test_several_subscriptions_are_no_scope(viewer, records):
+    first, second = (records.subscription(name).id for name in "ab")
+    page = viewer.get(f"/deliveries?sub={first}&sub={second}&from=-1h").text
+    assert navigation(page)["/incidents"] == {"from": ["-1h"]}
+
+
+def test_period_shows_an_open_incident_that_began_before_it(viewer, records):
+    pass_time(records.conn, -7200)
+    incident = str(make_failing(records, records.subscription().id))
+    pass_time(records.conn, 0)
+    assert incident in viewer.get("/incidents?from=-15m").text
+    assert incident not in viewer.get("/incidents?from=-7d&to=-1d").text
+    records.conn.execute(
+        "UPDATE webhook_incidents SET recovered_at = last_failure_at, settled_at = last_failure_at"
+    )
+    assert incident not in viewer.get("/incidents?from=-15m").text
+    assert incident in viewer.get("/incidents?from=-6h").text
+
+
+def test_holds_and_replays_are_reached_without_an_entry_of_their_own(as_role):
+    operator = as_role("operator")
+    page = operator.get("/overview").text
+    assert {"/holds", "/replays", "/sources"}.isdisjoint(navigation(page))
+    assert 'href="/holds/new"' in page
+    assert 'href="/holds/new"' not in as_role("viewer").get("/overview").text
+    assert 'href="/holds"' in operator.get("/holds/new").text
+    assert 'href="/replays"' in operator.get("/dlq").text

@@ -1,0 +1,112 @@
+"""An operator's jobs, each from the overview and within its number of clicks."""
+
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from support.browser import choose
+from support.factories import pass_time
+from support.transitions import roll
+
+MINUTE = 60
+
+
+@pytest.fixture(scope="module")
+def shop(make_site):
+    """Two days of fast deliveries. Half an hour ago, three of acme's needed a retry."""
+    site = make_site("jobs")
+    records = site.records
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
+    acme, zeta = (records.subscription("billing", tenant=each).id for each in ("acme", "zeta"))
+    for minutes_ago in (24 * 60 + 10, 10):
+        pass_time(records.conn, -minutes_ago * MINUTE)
+        for id_ in records.deliveries(zeta, 20):
+            records.send(id_, 200)
+    pass_time(records.conn, -30 * MINUTE)
+    slow = records.deliveries(acme, 3)
+    for id_ in slow:
+        lease = records.claim(id_)
+        records.attempt(lease)
+        records.settle(lease, 503, delay=600)
+    pass_time(records.conn, -20 * MINUTE)
+    for id_ in slow:
+        records.send(id_, 200)
+    pass_time(records.conn, 0)
+    records.dead(zeta, 1)
+    roll(records.conn)
+    records.beat()
+    records.conn.execute("UPDATE webhook_workers SET beat_at = '2100-01-01'")
+    return site
+
+
+@pytest.fixture
+def overview(new_page, shop):
+    page = new_page(
+        at=shop,
+        viewport={"width": 1440, "height": 900},
+        permissions=["clipboard-read", "clipboard-write"],
+    )
+    page.goto("/overview")
+    return page
+
+
+def test_first_screen_has_verdict_outcomes_time_in_state_and_who_retries_most(overview):
+    for part in ("[data-testid=verdict]", "#outcomes", "#percentiles", "#retries", ".shares"):
+        box = overview.locator(part).bounding_box()
+        assert 0 < box["y"] < box["y"] + box["height"] <= 900, part
+    expect(overview.get_by_test_id("retrying").get_by_role("listitem").first).to_contain_text(
+        "acme"
+    )
+
+
+def test_p99_is_compared_with_yesterday_in_two_clicks(overview):
+    choose(overview, "Compare with", "yesterday")
+    expect(overview.locator("[data-earlier=total] [data-label=p99]")).to_have_text(
+        re.compile(r"\d.* m?s")
+    )
+    expect(overview.locator("[data-seg=total] [data-label=p99]")).to_contain_text("min")
+
+
+def test_one_click_on_p99_names_the_endpoint_and_the_state(overview):
+    overview.locator("[data-seg=total] [data-label=p99] a").click()
+    expect(overview.get_by_test_id("tail").get_by_role("link")).to_have_text(
+        "acme/billing: 3 of 3, waiting to retry"
+    )
+    expect(overview.locator("#rows tr")).to_have_count(3)
+
+
+@pytest.mark.parametrize("chart", ["#durations", "#retries"])
+def test_one_click_on_a_spike_opens_its_deliveries(overview, chart):
+    overview.locator(f"{chart} .hits a").first.click()
+    expect(overview.locator("#rows tr").first).to_contain_text("200 on attempt 2")
+
+
+def test_scope_follows_by_mouse_and_keys_until_one_click_clears_it(overview):
+    page, clear = overview, overview.get_by_role("link", name="Clear", exact=True)
+    expect(clear).to_be_hidden()
+    choose(page, "Tenant", "zeta")
+    page.wait_for_url("**tenant=zeta")
+    choose(page, "Period", "Last 7 days")
+    page.wait_for_url("**from=-7d")
+    expect(clear).to_be_visible()
+    page.get_by_role("navigation", name="Main").get_by_role("link", name="Dead letters").click()
+    page.wait_for_url("**/dlq?tenant=zeta&from=-7d")
+    for key, path in (("i", "incidents"), ("d", "deliveries")):
+        page.keyboard.type(f"g{key}")
+        page.wait_for_url(f"**/{path}?tenant=zeta&from=-7d")
+        expect(page.locator("[data-shows=tenant] summary")).to_contain_text("zeta")
+        expect(page.locator("[data-shows=from] summary")).to_contain_text("Last 7 days")
+    clear.click()
+    page.wait_for_url("**/deliveries")
+
+
+def test_one_click_copies_a_link_with_the_scope_and_the_open_delivery(overview):
+    page = overview
+    page.goto("/deliveries?tenant=acme")
+    page.locator("#rows [data-main]").first.click()
+    opened = page.locator("#panel").get_attribute("data-open")
+    page.locator("#results").get_by_role("button", name="Copy link").click()
+    expect(page.get_by_role("button", name="Copied")).to_be_visible()
+    copied = page.evaluate("navigator.clipboard.readText()")
+    assert copied.endswith(f"/deliveries?tenant=acme&open={opened}")
