@@ -38,11 +38,16 @@ def photograph_dashboard(page: Page, login: str, fenced: str) -> None:
 
 
 def photograph_percentiles(page: Page, subscription_id: str) -> None:
-    """Photograph the overview of one subscription, down to its time in state."""
-    page.set_viewport_size({"width": 1440, "height": 1025})
+    """Photograph the overview of one subscription, and the cause of everybody's p99."""
+    page.set_viewport_size({"width": 1440, "height": 900})
     page.goto(urljoin(page.url, f"/overview?from=-1d&sub={subscription_id}"))
     page.get_by_text("Waiting to retry", exact=True).first.wait_for()
     page.screenshot(path=FOLDER / "percentiles.png")
+    page.set_viewport_size({"width": 1440, "height": 620})
+    page.goto(urljoin(page.url, "/overview?from=-1d"))
+    page.locator("[data-seg=total] [data-label=p99] a").click()
+    page.get_by_test_id("tail").wait_for()
+    page.screenshot(path=FOLDER / "tail.png")
 
 
 def photograph_portal(page: Page, link: str) -> None:
