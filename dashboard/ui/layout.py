@@ -145,9 +145,9 @@ class NavigationBarData:
 
     @cached_property
     def has_sources(self) -> bool:
-        """Whether there is a source."""
+        """Whether there is a source. In a fleet, only the owner has them."""
         with suppress(NodeUnreachableError):
-            return bool(list_sources(ctx.conn))
+            return any(ctx.run_on_each_node(list_sources))
         return False
 
     @cached_property

@@ -95,7 +95,7 @@ def _figure_of(
     since = to_absolute_time(scope.since or datetime.fromtimestamp(0, UTC), now)
     return Figure(
         name,
-        TimeWindow(since, to_absolute_time(scope.until or now, now)),
+        TimeWindow(since, min(now, to_absolute_time(scope.until or now, now))),
         sub=scope.sub[0] if len(scope.sub) == 1 else None,
         tenant=scope.tenant[0] if len(scope.tenant) == 1 else ctx.caller.tenant,
         first_bucket=first_bucket if name in DURATION_KINDS_IN_SEGMENT else 0,

@@ -337,17 +337,18 @@ def test_tail_is_found_when_its_rollups_are_on_another_node(fleet, new_app, monk
     client = new_app(fleet.a).test_client()
     client.set_cookie("fencepost_session", fleet.a.records.user())
     fleet.catch_up()
+    fleet.b.rows("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
+    pass_time(fleet.b.records.conn, -600)
     slow, *_ = fleet.b.records.deliveries(sub)
-    fleet.b.records.send(slow, 503)
-    pass_time(fleet.b.records.conn, 30)
+    pass_time(fleet.b.records.conn, 0)
     fleet.b.records.send(slow, 200)
     fleet.b.records.deliveries(sub, 3)
     roll(fleet.b.records.conn)
     for row in fleet.b.records.conn.execute("DELETE FROM webhook_rollups RETURNING *").fetchall():
         fleet.a.rows(f"INSERT INTO webhook_rollups VALUES ({', '.join(['%s'] * len(row))})", *row)
-    page = client.get("/deliveries?counted=total&min_ms=20000&to=2100-01-01").text
+    page = client.get("/deliveries?counted=total&min_ms=500000").text
     assert re.findall(r'<tr id="row-([^"]+)"', page) == [str(slow)]
-    assert "orders</b>: 1 of 1, waiting to retry" in page
+    assert "orders</b>: 1 of 1, waiting for a worker" in page
 
 
 def test_a_success_on_one_node_ends_only_the_failures_before_it():

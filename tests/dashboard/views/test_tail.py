@@ -56,7 +56,7 @@ class Shop:
         self.wait(120)
 
     def count(self):
-        self.wait(0)
+        self.wait(1)
         roll(self.records.conn)
 
 
@@ -166,6 +166,13 @@ def test_causes_are_left_out_where_a_filter_would_make_their_counts_untrue(viewe
     url = "/deliveries?counted=sleeping&min_ms=40000"
     assert list(causes(viewer.get(url).text)) == ["acme/hook: 1 of 1, waiting to retry 100.0 %"]
     assert 'data-testid="tail"' not in viewer.get(f"{url}&state=dlq").text
+
+
+@pytest.mark.parametrize(
+    "period", ["to=9999-12-31T23:59:59Z", "from=9999-12-31T23:59:59Z", "to=1970-01-01"]
+)
+def test_period_at_the_end_of_time_is_no_error(viewer, period):
+    assert viewer.get(f"/deliveries?counted=total&min_ms=2147483647&{period}").status_code == 200
 
 
 def test_tenant_finds_only_its_own_part_of_a_tail(app, shop):
