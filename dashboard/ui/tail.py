@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from flask import g, url_for
 
@@ -59,7 +59,8 @@ def summarize_tail(scope: DeliveryFilter) -> TailSummary | None:
     rows = []
     for sub, total, sample in tail.causes:
         state = _most_common_longest_state(sample) if is_end_to_end else segment
-        url = url_for("deliveries.index", **filter_to_query_params(replace(scope, sub=(sub,))))
+        narrowed: dict[str, Any] = filter_to_query_params(replace(scope, sub=(sub,)))
+        url = url_for("deliveries.index", **narrowed)
         rows.append(TailRow(names.get(sub, "A removed subscription"), total, state, url))
     title = f"{segment.capitalize()}: {presentation.format_duration_ms(scope.min_ms)} or more"
     return TailSummary(title, tail.total, rows)
