@@ -888,7 +888,8 @@ def test_concurrent_send_missing_calls_send_each_event_once(app, records, off_on
 
 def test_the_overview_names_a_pause_although_no_delivery_is_stored(api, viewer, sub):
     api.post(f"/subscriptions/{sub}/pause")
-    assert "1 is paused" in text_of(viewer.get("/", follow_redirects=True).text, "sentence", "p")
+    page = viewer.get("/", follow_redirects=True).text
+    assert "The subscription is paused" in text_of(page, "sentence", "p")
 
 
 def test_a_tenants_pause_holds_a_removed_endpoints_events_and_discards_none(api, records, sub):

@@ -22,7 +22,8 @@ def row_of(page, delivery):
 
 def words(row):
     cell = row.split('class="outcome two">', 1)[1].split("</td>", 1)[0]
-    return " ".join(re.sub(r"<[^>]*>", " ", cell).split())
+    text = " ".join(re.sub(r"<[^>]*>", " ", cell).split())
+    return re.sub(r"· [\d.]+\sm?s", "· TIME", text)
 
 
 def shapes(row):
@@ -33,11 +34,11 @@ def shapes(row):
     ("statuses", "said", "drawn"),
     [
         ((), "Queued Due", []),
-        ((200,), "Delivered 200 in", ["done"]),
+        ((200,), "Delivered · TIME 200 in", ["done"]),
         ((503,), "Retrying 503, next in", ["fail", "next"]),
-        ((503, 200), "Delivered 200 on attempt 2", ["fail", "done"]),
-        ((404, 404, 404), "Dead letter 404 on all 3 attempts", ["fail", "dead"] * 3),
-        ((503, 404), "Dead letter 404 after 2 attempts", ["fail", "fail", "dead"]),
+        ((503, 200), "Delivered · TIME 200 on attempt 2", ["fail", "done"]),
+        ((404, 404, 404), "Dead letter · TIME 404 on all 3 attempts", ["fail", "dead"] * 3),
+        ((503, 404), "Dead letter · TIME 404 after 2 attempts", ["fail", "fail", "dead"]),
     ],
 )
 def test_a_row_draws_and_names_its_attempts(viewer, records, statuses, said, drawn):
@@ -66,7 +67,7 @@ def test_refreshed_row_shows_a_fenced_write(viewer, records):
 
     records.settle(lease, 200)
     row = row_of(viewer.get(region, headers=again).text, delivery)
-    assert (words(row), shapes(row)) == ("Delivered 1 late write fenced", ["done", "fenced"])
+    assert (words(row), shapes(row)) == ("Delivered · TIME 1 late write fenced", ["done", "fenced"])
     assert 'class="span tone-fenced"' in row
 
 
