@@ -12,7 +12,7 @@ from support.transitions import roll
 MINUTE = 60
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def shop(make_site):
     """Two days of fast deliveries. Half an hour ago, three of acme's needed a retry."""
     site = make_site("jobs")
