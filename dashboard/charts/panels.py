@@ -333,7 +333,7 @@ class PeriodCharts:
             read_counters_and_histograms, window, period.sub, tenant=period.effective_tenant
         )()
 
-    @property
+    @cached_property
     def delivery_urls_by_outcome(self) -> Mapping[str, Sequence[str]]:
         """For each outcome, the URL of each step's deliveries."""
         return {name: self.delivery_urls(name) for name in ATTEMPT_OUTCOME_LABELS}
