@@ -80,7 +80,7 @@ def _describe(description: str, entries: list[Entry]) -> str:
 
 def _added_by_join(single: list[Entry], owner: list[Entry], node: list[Entry]) -> str:
     sections = {
-        "What `fencepost node join` adds on every node.": [
+        "What `fencepost node add` adds on every node.": [
             entry for entry in owner if entry in node and entry not in single
         ],
         "On the owner.": [entry for entry in owner if entry not in node],

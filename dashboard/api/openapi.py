@@ -37,7 +37,7 @@ from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 ViewFunction = Callable[..., Any]
 
 _JSON_MEDIA_TYPE: Final = "application/json"
-_CREDENTIAL_CREATION_HINT: Final = " Create a token with `fencepost token create`."
+_CREDENTIAL_CREATION_HINT: Final = " Create a token with `fencepost token add`."
 _API_DESCRIPTION: Final = f"""\
 All routes except `/healthz`, `/readyz`, `/statusz`, public keys and this document require
 `Authorization: Bearer <token>`.{_CREDENTIAL_CREATION_HINT} \

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from collections.abc import Mapping
 from pathlib import Path
 from typing import BinaryIO
 
@@ -19,6 +20,7 @@ from fencepost.catalogue.entries import (
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
+    combine_options,
     json_option,
     print_json,
     print_name_value_lines,
@@ -36,6 +38,15 @@ _VALIDATION_MODE_OPTION = click.option(
     "--validation",
     type=click.Choice(VALIDATION_MODES),
     help="What happens to a payload that breaks its type's schema.",
+)
+_FIELD_OPTIONS = combine_options(
+    _VALIDATION_MODE_OPTION,
+    click.option("--description", help="When it is sent, for your customers."),
+    click.option("--group", help="The heading that it is listed under."),
+    click.option("--label", help="What a header template's {event.label} says for it."),
+    click.option("--deprecated/--no-deprecated", default=None, help="Advise against subscribing."),
+    click.option("--internal/--no-internal", default=None, help="No tenant sees or receives it."),
+    click.option("--feature", metavar="NAME|none", help="Only tenants with this feature do."),
 )
 
 
@@ -152,26 +163,34 @@ def show(name: str, *, as_json: bool) -> None:
 
 
 @event_type_command.command(
-    "update", examples=("fencepost event-type update invoice.paid --validation refuse",)
+    "add", examples=("fencepost event-type add invoice.paid --description 'An invoice was paid.'",)
 )
-@_EVENT_TYPE_ARGUMENT
-@_VALIDATION_MODE_OPTION
-@click.option("--description", help="When it is sent, for your customers.")
-@click.option("--group", help="The heading that it is listed under.")
-@click.option("--label", help="What a header template's {event.label} says for it.")
-@click.option("--deprecated/--no-deprecated", default=None, help="Advise against subscribing.")
-@click.option("--internal/--no-internal", default=None, help="No tenant sees or receives it.")
-@click.option("--feature", metavar="NAME|none", help="Only tenants with this feature do.")
-@json_option
-def update(name: str, *, as_json: bool, **options: object) -> None:
+@combine_options(_EVENT_TYPE_ARGUMENT, _FIELD_OPTIONS, json_option)
+def add(*, as_json: bool, **options: object) -> None:
+    """Describe a type. Import a file to give it an example or a schema."""
+    with open_session() as db:
+        entry = ops.event_types.add_event_type(db, _fields_from_options(options))
+        entry = ops.event_types.with_fleet_usage(db, entry)
+    _print_event_type(entry, as_json=as_json)
+
+
+@event_type_command.command(
+    "edit", also="update", examples=("fencepost event-type edit invoice.paid --validation refuse",)
+)
+@combine_options(_EVENT_TYPE_ARGUMENT, _FIELD_OPTIONS, json_option)
+def edit(name: str, *, as_json: bool, **options: object) -> None:
     """Change a described type. Import a file to change its example or schema."""
+    with open_session() as db:
+        entry = ops.event_types.update_event_type(db, name, _fields_from_options(options))
+        entry = ops.event_types.with_fleet_usage(db, entry)
+    _print_event_type(entry, as_json=as_json)
+
+
+def _fields_from_options(options: Mapping[str, object]) -> dict[str, object]:
     fields: dict[str, object] = {key: value for key, value in options.items() if value is not None}
     if options["feature"] == "none":
         fields["feature"] = None
-    with open_session() as db:
-        entry = ops.event_types.update_event_type(db, name, fields)
-        entry = ops.event_types.with_fleet_usage(db, entry)
-    _print_event_type(entry, as_json=as_json)
+    return fields
 
 
 def _print_event_type(entry: EventTypeWithUsage, *, as_json: bool) -> None:

@@ -112,10 +112,10 @@ def show(name: str, *, as_json: bool) -> None:
     )
 
 
-@user_command.command("set-role", examples=("fencepost user set-role dana --role admin",))
+@user_command.command("edit", also="set-role", examples=("fencepost user edit dana --role admin",))
 @_USERNAME_ARGUMENT
 @_ROLE_OPTION
-def set_role(name: str, role: str) -> None:
+def edit(name: str, role: str) -> None:
     """Change a user's role."""
     with open_session() as db:
         user = ops.users.set_role(db, get_user_by_name(db.conn, name).id, role)
@@ -161,10 +161,13 @@ def link(name: str, base_url: str) -> None:
         print_to_stderr(f"Append this path to the dashboard's URL, {db.settings.link_base_url}")
 
 
-@user_command.command("disable", examples=("fencepost user disable dana",))
+@user_command.command("disable", also="remove", examples=("fencepost user disable dana",))
 @_USERNAME_ARGUMENT
 def disable(name: str) -> None:
-    """Disable a user immediately, keeping their audit history."""
+    """Disable a user immediately.
+
+    Users are never deleted, because the audit log names them. So `user remove` does the same.
+    """
     with open_session() as db:
         user = ops.users.disable_user(db, get_user_by_name(db.conn, name).id)
     click.echo(f"{user.name} is disabled.")
@@ -204,11 +207,12 @@ def token_command() -> None:
 
 
 @token_command.command(
-    "create",
+    "add",
+    also="create",
     examples=(
-        "fencepost token create ci --role viewer --days 30",
-        "TOKEN=$(fencepost token create shop --role operator --scope events)",
-        "fencepost token create acme-api --role customer --tenant acme",
+        "fencepost token add ci --role viewer --days 30",
+        "TOKEN=$(fencepost token add shop --role operator --scope events)",
+        "fencepost token add acme-api --role customer --tenant acme",
     ),
 )
 @_USERNAME_ARGUMENT
@@ -228,7 +232,7 @@ def token_command() -> None:
 @click.option("--days", type=click.IntRange(1, 3650), help="Days until expiry. Default: no expiry.")
 @tenant_option("Limit the token to what concerns this tenant.")
 @json_option
-def create(
+def add_token(
     name: str,
     role: str,
     scopes: tuple[str, ...],
@@ -273,10 +277,10 @@ def _print_tokens(tokens: list[ApiToken]) -> None:
     print_table_with_tenant_column(columns, rows, [token.tenant for token in tokens])
 
 
-@token_command.command("revoke", examples=("fencepost token revoke ci",))
+@token_command.command("remove", also="revoke", examples=("fencepost token remove ci",))
 @click.argument("which", metavar="NAME|ID")
 @_TENANT_OPTION
-def revoke(which: str, tenant: str | None) -> None:
+def remove_token(which: str, tenant: str | None) -> None:
     """Revoke one token by id, or all tokens with a name.
 
     If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.

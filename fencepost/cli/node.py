@@ -49,10 +49,11 @@ def node_command() -> None:
 
 
 @node_command.command(
-    "join",
+    "add",
+    also="join",
     examples=(
-        "fencepost node join b postgresql://db2/app",
-        "fencepost node join b postgresql://db2/app --replication-url postgresql://copier@db1/app",
+        "fencepost node add b postgresql://db2/app",
+        "fencepost node add b postgresql://db2/app --replication-url postgresql://copier@db1/app",
     ),
 )
 @click.argument("name")
@@ -65,11 +66,11 @@ def node_command() -> None:
 @click.option(
     "--owner-name",
     metavar="NAME",
-    help=f"Names the owner at the first join.  [default: {membership.DEFAULT_OWNER_NODE_NAME}]",
+    help=f"Names the owner when the first node is added.  [default: {membership.DEFAULT_OWNER_NODE_NAME}]",
 )
 @_url_option("--address", help="Where programs reach the node, such as a pooler.")
 @_url_option("--owner-address", help="Where programs reach the owner.")
-def join(name: str, url: str, **options: str | None) -> None:
+def add(name: str, url: str, **options: str | None) -> None:
     """Add the migrated, empty database at URL as node NAME, or repair that node's copies.
 
     FENCEPOST_DATABASE_URL must be the owner, with an administrator's login: it names any right
@@ -100,7 +101,7 @@ def list_nodes(*, as_json: bool) -> None:
         columns = ("node", "role", "address", "schema", "workers", "tenants", "last copied")
         print_table((*columns, "state"), [_node_table_row(one) for one in nodes])
     else:
-        print_to_stderr("This database is not in a fleet; see: fencepost node join --help")
+        print_to_stderr("This database is not in a fleet; see: fencepost node add --help")
     for name, why in connections.away.items():
         print_to_stderr(f"Node {name} is away: {why}")
 
@@ -140,7 +141,7 @@ def _node_as_json(health: NodeHealth) -> dict[str, object]:
     }
 
 
-@node_command.command("leave", examples=("fencepost node leave b",))
+@node_command.command("remove", also="leave", examples=("fencepost node remove b",))
 @click.argument("name")
 @_url_option("--url", help="The node's server, if a pooler is in front.")
 @click.option(
@@ -150,11 +151,11 @@ def _node_as_json(health: NodeHealth) -> dict[str, object]:
     help="The node will never return. Give up its deliveries, and put its tenants on the owner.",
 )
 @yes_option
-def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
+def remove(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     """Remove a node that has no tenants and nothing left to send.
 
     It then refuses events. Its statistics, its audit log and its events without a tenant stay in
-    its database. FENCEPOST_DATABASE_URL must be the owner, with the login that joins nodes.
+    its database. FENCEPOST_DATABASE_URL must be the owner, with the login that adds nodes.
     """
 
     def confirm() -> None:

@@ -85,9 +85,10 @@ subscription_command.add_command(backfill)
 
 @subscription_command.command(
     "add",
+    common_options=("--tenant", "--event-type", "--header", "--if-missing", "--json"),
     examples=(
-        "fencepost subscription add shop https://shop.example/hooks --event-type 'invoice.*'",
-        "fencepost subscription add old https://old.example/in --signature-scheme stripe",
+        "fencepost subscription add shop https://acme.example/hooks --tenant acme",
+        "fencepost subscription add books https://books.example/in --event-type 'invoice.*'",
         "fencepost subscription add partner https://p.example/ --header @partner-headers.txt",
     ),
 )
@@ -103,10 +104,10 @@ subscription_command.add_command(backfill)
 )
 @json_option
 def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
-    """Add a subscription.
+    """Add a subscription, and print its signing secret.
 
-    URL, or the one in @FILE, receives the events published from now on. Prints the signing secret.
-    A second subscription with the same tenant, name and URL is rejected.
+    URL receives the events that are published from now on. If it holds a secret, pass @FILE in its
+    place. A second subscription with the same tenant, name and URL is rejected.
     """
     fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
@@ -142,6 +143,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
 
 @subscription_command.command(
     "edit",
+    common_options=("--tenant", "--url", "--event-type", "--header", "--clear", "--json"),
     examples=(
         "fencepost subscription edit shop --filter 'payload.total > 100'",
         "fencepost subscription edit shop --clear filter --max-in-flight 4",

@@ -172,11 +172,13 @@ def show(tenant: str, *, as_json: bool) -> None:
         print_to_stderr("For all its endpoints, use `fencepost subscription list --tenant`.")
 
 
-@tenant_command.command("create", examples=("fencepost tenant create acme --max-in-flight 20",))
+@tenant_command.command(
+    "add", also="create", examples=("fencepost tenant add acme --max-in-flight 20",)
+)
 @click.option("--node", metavar="NAME", help="Where it lives in a fleet.  [default: the owner]")
 @combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
-def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> None:
-    """Create a tenant, or set the given options if it exists.
+def add(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> None:
+    """Add a tenant, or set the given options if it exists.
 
     Only a removed tenant needs this before it can have events and subscriptions.
     """
@@ -189,9 +191,11 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
     _print_tenant(created, diagnosis, as_json=as_json)
 
 
-@tenant_command.command("update", examples=("fencepost tenant update acme --max-in-flight none",))
+@tenant_command.command(
+    "edit", also="update", examples=("fencepost tenant edit acme --max-in-flight none",)
+)
 @combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
-def update(tenant: str, *, as_json: bool, **limits: object) -> None:
+def edit(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Change a tenant's contacts, features, or the limits that its subscriptions share.
 
     The tenant need not have an event or a subscription yet.

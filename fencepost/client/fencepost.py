@@ -36,7 +36,7 @@ class Fencepost:
 
     Args:
         url: The dashboard's URL without ``/api/v1``, such as ``https://hooks.example.com``.
-        token: A token from ``fencepost token create``.
+        token: A token from ``fencepost token add``.
         retries: Maximum retries per request. The back-off grows to 10 seconds.
     """
 

@@ -408,7 +408,7 @@ _ALL_REASONS: Final = (
     _sender_fault(
         "node_behind",
         "the node waits for an edit that its copies lack",
-        "see `fencepost node list`; `fencepost node join` renews the copies",
+        "see `fencepost node list`; `fencepost node add` renews the copies",
         source=WhereDetected.QUEUE,
     ),
     _sender_fault(

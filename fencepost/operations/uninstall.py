@@ -28,7 +28,7 @@ def list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObjec
     if list_misowned_objects(objects):
         raise SchemaError(MISSING_GRANTS_MESSAGE)
     if read_fleet(conn):
-        raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")
+        raise ConflictError("this database is a node of a fleet; first run: fencepost node remove")
     return objects
 
 

@@ -1,6 +1,6 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
--- What `fencepost node join` adds on every node.
+-- What `fencepost node add` adds on every node.
 CREATE TRIGGER webhook_fleet_admit BEFORE INSERT ON webhook_tenant_outbox FOR EACH ROW WHEN ((new.tenant IS NOT NULL)) EXECUTE FUNCTION webhook_admit_event();
 CREATE TRIGGER webhook_fleet_place AFTER INSERT ON webhook_tenants FOR EACH ROW EXECUTE FUNCTION webhook_place_tenant();
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_fleet_place;

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from fencepost import __version__
-from fencepost.cli.root import MODULE_AND_HELP_BY_COMMAND, cli
+from fencepost.cli.root import MODULE_BY_COMMAND, cli
 from support.commands import Commands, Environ
 
 NAMED = (
@@ -24,16 +24,56 @@ NAMED = (
 
 def commands() -> Iterator[tuple[str, click.Command]]:
     context = click.Context(cli, **cli.context_settings)
-    for name in MODULE_AND_HELP_BY_COMMAND:
+    for name in MODULE_BY_COMMAND:
         found = cli.get_command(context, name)
         assert found is not None
         yield name, found
         if isinstance(found, click.Group):
-            yield from ((f"{name} {sub}", one) for sub, one in found.commands.items())
+            yield from (
+                (f"{name} {sub}", one) for sub, one in found.commands.items() if not one.hidden
+            )
 
 
 def test_top_level_commands_match_the_expected_list() -> None:
-    assert sorted(MODULE_AND_HELP_BY_COMMAND) == sorted(NAMED.split())
+    assert sorted(MODULE_BY_COMMAND) == sorted(NAMED.split())
+
+
+def first_screen(*words):
+    return CliRunner().invoke(cli, [*words, "--help"], terminal_width=80).stdout.splitlines()[:23]
+
+
+def test_the_first_screen_of_help_has_the_commands_of_a_first_week():
+    listed = [line.split()[0] for line in first_screen()[3:] if line.startswith("  ")]
+    first_week = (
+        "demo up setup doctor subscription publish tenant token search delivery incident dlq"
+    )
+    assert listed == first_week.split()
+
+
+def test_help_of_subscription_add_begins_with_the_common_options_and_an_example():
+    screen = first_screen("subscription", "add")
+    flags = [line.split()[0] for line in screen if line.startswith("  --")]
+    assert flags == ["--tenant", "--event-type", "--header", "--if-missing", "--json"]
+    assert "Examples:" in screen
+
+
+@pytest.mark.parametrize(
+    ("noun", "verbs"),
+    {
+        "subscription": "add edit remove",
+        "tenant": "add edit remove",
+        "user": "add edit remove",
+        "event-type": "add edit remove",
+        "source": "add edit remove",
+        "token": "add remove",
+        "node": "add remove",
+    }.items(),
+)
+def test_every_noun_takes_the_same_verbs(noun, verbs):
+    for verb in verbs.split():
+        assert CliRunner().invoke(cli, [noun, verb, "--help"]).exit_code == 0
+    listed = {name.partition(" ")[2] for name, _ in commands() if name.startswith(f"{noun} ")}
+    assert not listed & {"create", "update", "delete", "revoke", "join", "leave"}
 
 
 @pytest.mark.parametrize("name", [name for name, _ in commands()])
@@ -44,9 +84,10 @@ def test_every_command_has_help_and_examples(name: str) -> None:
     assert found.help
     if not isinstance(found, click.Group):
         assert f"fencepost {name}" in result.stdout.partition("Examples:")[2]
-    assert all(option.help for option in found.params if isinstance(option, click.Option)), (
-        "an option without help"
-    )
+    for option in found.params:
+        if isinstance(option, click.Option):
+            assert option.help
+            assert option.hidden or option.opts[0] in result.stdout
 
 
 @pytest.mark.parametrize("name", [name for name, one in commands() if isinstance(one, click.Group)])
@@ -115,3 +156,12 @@ def test_a_terminal_that_lacks_a_character_shows_its_escape(
 
     assert r"Käse \U0001f469\u200d\U0001f680" in run("latin-1")
     assert json.loads(run("latin-1", "--json"))["data"][0]["name"] == name
+
+
+def test_released_spellings_act_on_what_the_new_ones_added(fencepost):
+    fencepost.run("event-type", "add", "a.b", "--description", "Paid")
+    changed = fencepost.json("event-type", "update", "a.b", "--group", "Bills")
+    assert (changed["description"], changed["group"]) == ("Paid", "Bills")
+    assert fencepost.run("event-type", "add", "a.b", status=1).stderr.count("\n") == 1
+    fencepost.run("token", "add", "ci", "--role", "viewer")
+    assert fencepost.run("token", "revoke", "ci").stdout == "Revoked 1 token of ci.\n"

@@ -60,7 +60,7 @@ def test_doctor_reports_differences_between_nodes(fleet, faults, endpoint_keyrin
     assert "fencepost tenant move acme --to a" in found.pop(("a", "tenants"))
     assert found.pop(("b", "schema")).endswith(
         ": webhook_subscriptions.webhook_fleet_flow, webhook_users.webhook_fleet_guard."
-        " run on the owner: fencepost node join b URL"
+        " run on the owner: fencepost node add b URL"
     )
     assert found == {}
 
@@ -82,11 +82,11 @@ def test_doctor_reports_stalled_replication_lost_slot_and_owner_outage(fleet, fa
         for module in (checks, nodes):
             patch.setattr(module, "MAX_RETAINED_WAL_BYTES", 0)
         found = faults()
-    assert found["b", "replication"].endswith("fencepost node leave b --lost")
+    assert found["b", "replication"].endswith("fencepost node remove b --lost")
     assert "pg_drop_replication_slot" not in str(found)
 
     fleet.a.rows("SELECT pg_drop_replication_slot(%s)", slot)
-    assert faults()["b", "replication"].endswith("fencepost node join b URL")
+    assert faults()["b", "replication"].endswith("fencepost node add b URL")
 
     fleet.a.crash()
     assert list(faults()) == [("a", "database"), ("b", "replication")]

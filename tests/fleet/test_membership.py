@@ -284,7 +284,7 @@ def test_a_join_that_cannot_work_says_why_and_leaves_nothing_behind(servers, adm
     )
     servers.catch_up("b")
     assert "is node b" in refusal("c", b.superuser_url)
-    assert "node leave b" in refusal("b", servers.start("c").superuser_url)
+    assert "node remove b" in refusal("b", servers.start("c").superuser_url)
     assert (
         "not node b"
         in admin("node", "leave", "b", "--url", servers.c.superuser_url, status=1).stderr

@@ -83,7 +83,7 @@ def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[Do
 
 
 def _advice_to_rejoin_node(name: str) -> str:
-    return f"run on the owner: fencepost node join {name} URL"
+    return f"run on the owner: fencepost node add {name} URL"
 
 
 def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[DoctorFinding]:
@@ -100,7 +100,7 @@ def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[
     elif health.status:
         yield ok("replication", "its copies are up to date")
     if retained := problems.get(NodeProblemKind.WAL_RETAINED):
-        fix = f"bring it back, or give it up: fencepost node leave {health.node.name} --lost"
+        fix = f"bring it back, or give it up: fencepost node remove {health.node.name} --lost"
         yield warning("replication", f"it {retained}", fix)
 
 

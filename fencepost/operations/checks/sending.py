@@ -187,7 +187,7 @@ def check_client_cert_expiry(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 def check_token_expiry(status: DatabaseStatus) -> Iterator[DoctorFinding]:
     """Warn of operators' API tokens that are in use, and expire soon or just have."""
     for token in status.expiring_tokens:
-        fix = f"give its user a new one, then run: fencepost token revoke {token.id}"
+        fix = f"give its user a new one, then run: fencepost token remove {token.id}"
         yield warning("tokens", f"the API token {token}", fix)
 
 

@@ -222,7 +222,7 @@ class Plan:
         self._line_by_entry_key.setdefault(key, entry.line)
         owner = name if kind == "tenant" else tenant
         if owner in self._removed_tenants:
-            problem = f"tenant {owner!r} was removed; delete this, or run `fencepost tenant create`"
+            problem = f"tenant {owner!r} was removed; delete this, or run `fencepost tenant add`"
             self._file.record_problem(entry.line, problem)
 
     def _add_change(self, change: PlannedChange) -> None:

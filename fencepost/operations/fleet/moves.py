@@ -71,7 +71,7 @@ def _require_tenants_exist(mover: TenantMover, ids: Sequence[str]) -> None:
             get_tenant(mover.owner_connection, tenant)
         except NotFoundError as error:
             raise NotFoundError(
-                f"{error} Nothing was moved. Place a new one with `tenant create --node`."
+                f"{error} Nothing was moved. Place a new one with `tenant add --node`."
             ) from None
 
 

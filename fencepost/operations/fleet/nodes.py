@@ -30,7 +30,7 @@ ADVICE_BY_PROBLEM: Final = {
         " and that the dashboard's login can reach its address."
     ),
     NodeProblemKind.SLOT_LOST: (
-        "It gets no changes. Repair it by running `fencepost node join` again."
+        "It gets no changes. Repair it by running `fencepost node add` again."
     ),
     NodeProblemKind.STALE: (
         "It holds the webhooks that an edit concerns until that arrives. Check that it can reach"
@@ -45,7 +45,7 @@ ADVICE_BY_PROBLEM: Final = {
     ),
     NodeProblemKind.WAL_RETAINED: (
         "The owner's disk fills until it catches up. Bring it back, or remove it with"
-        " `fencepost node leave`."
+        " `fencepost node remove`."
     ),
 }
 

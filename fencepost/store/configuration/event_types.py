@@ -209,7 +209,7 @@ def import_event_types(
                 new = _obey_mark(mark, known, new, result.warnings)
             elif (new.internal or new.feature) and not fields.keys() & {"internal", "feature"}:
                 result.warnings.append(
-                    f"{name}: it stays private. To open it, run: fencepost event-type update {name}"
+                    f"{name}: it stays private. To open it, run: fencepost event-type edit {name}"
                     " --no-internal --feature none"
                 )
             was_saved = _save_type_if_changed(conn, old, new, "event_type.import", actor)
@@ -235,7 +235,7 @@ def _obey_mark(mark: str, old: EventType | None, new: EventType, warnings: list[
         option = f"--feature {new.feature}" if new.feature else "--internal --feature none"
         warnings.append(
             f"{new.name}: it is marked {mark}, but tenants still see and receive it as before."
-            f" To change that, run: fencepost event-type update {new.name} {option}"
+            f" To change that, run: fencepost event-type edit {new.name} {option}"
         )
     return replace(new, internal=old.internal, feature=old.feature)
 

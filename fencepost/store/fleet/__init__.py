@@ -72,7 +72,7 @@ class Fleet:
             if name in {None, node.name}:
                 return node
         if not self:
-            raise NotFoundError("this database is not in a fleet; see: fencepost node join --help")
+            raise NotFoundError("this database is not in a fleet; see: fencepost node add --help")
         names = ", ".join(node.name for node in self)
         raise NotFoundError(f"there is no node {name!r}; the fleet has {names}")
 

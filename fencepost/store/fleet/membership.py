@@ -355,7 +355,7 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
     if listed_id and not node_fleet:
         raise ConflictError(
             f"another database is node {new.name}; to replace it, first run:"
-            f" fencepost node leave {new.name}"
+            f" fencepost node remove {new.name}"
         )
     was_in_this_fleet = fetch_value(node, _SQL.read_fleet_id) in fetch_column(
         owner, _SQL.read_fleet_id

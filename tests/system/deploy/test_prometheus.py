@@ -50,7 +50,7 @@ def programs(fencepost):
 def query(fencepost, programs, tmp_path):
     """Start a Prometheus with the manual's configuration, and the rules without their waits."""
     address = f"127.0.0.1:{free_port()}"
-    create_token = re.search(r"`fencepost (token create prometheus.*?)`", MANUAL)[1]
+    create_token = re.search(r"`fencepost (token add prometheus.*?)`", MANUAL)[1]
     (tmp_path / "fencepost-token").write_text(fencepost.run(*create_token.split()))
     text = re.search(r"```yaml\n(scrape_configs.*?)```", MANUAL, re.DOTALL)[1]
     config = yaml.safe_load(text)
