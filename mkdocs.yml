@@ -23,6 +23,7 @@ nav:
   - Fencepost: README.md
   - tutorial.md
   - concepts.md
+  - contents.md
   - Guides:
       - Build:
           - guides/publishing.md
@@ -38,7 +39,6 @@ nav:
           - guides/event-types.md
           - guides/expressions.md
           - guides/endpoints.md
-          - guides/switching.md
       - Run it:
           - guides/production.md
           - guides/containers.md
@@ -50,9 +50,29 @@ nav:
           - guides/incidents.md
           - guides/maintenance.md
           - guides/copies.md
-          - guides/relay.md
-          - guides/fleet.md
   - Reference:
+      - Sending:
+          - reference/subscriptions.md
+          - reference/requests.md
+          - reference/signatures.md
+          - reference/expressions.md
+          - reference/catalogue.md
+          - reference/limits.md
+      - When it fails:
+          - reference/errors.md
+          - reference/health.md
+          - reference/holds.md
+          - reference/events.md
+          - reference/metrics.md
+      - Interfaces:
+          - reference/dashboard.md
+          - reference/portal.md
+          - reference/python.md
+          - reference/sql.md
+          - reference/commands.md
+          - reference/settings.md
+          - reference/configuration.md
+          - reference/listen.md
       - HTTP API:
           - Overview: reference/api/README.md
           - reference/api/events.md
@@ -66,40 +86,27 @@ nav:
           - reference/api/access.md
           - reference/api/monitoring.md
           - reference/api/objects.md
-      - Other interfaces:
+      - Running it:
           - reference/compatibility.md
-          - reference/python.md
-          - reference/sql.md
-          - reference/outbox.md
-          - reference/compression.md
-          - reference/commands.md
-          - reference/settings.md
-          - reference/configuration.md
-          - reference/imports.md
-          - reference/listen.md
-          - reference/dashboard.md
-          - reference/portal.md
-      - Sending:
-          - reference/subscriptions.md
-          - reference/requests.md
-          - reference/signatures.md
-          - reference/formats.md
-          - reference/expressions.md
-          - reference/catalogue.md
-      - When it fails:
-          - reference/errors.md
-          - reference/health.md
-          - reference/holds.md
-          - reference/events.md
-          - reference/metrics.md
-          - reference/limits.md
-      - Inside:
+          - reference/security.md
           - reference/database.md
           - reference/what-is-kept.md
-          - reference/security.md
-          - reference/fleet.md
+          - reference/compression.md
           - reference/performance.md
-          - reference/architecture.md
+  - Rarely needed:
+      - Switching:
+          - guides/switching.md
+          - reference/imports.md
+          - reference/formats.md
+      - The relay:
+          - guides/relay.md
+          - reference/outbox.md
+      - Several databases:
+          - guides/fleet.md
+          - reference/fleet.md
   - CHANGELOG.md
   - Threat model: SECURITY.md
-  - CONTRIBUTING.md
+  - Development:
+      - CONTRIBUTING.md
+      - reference/architecture.md
+      - reference/benchmarks.md

@@ -18,6 +18,7 @@ from typing import Any, Final
 import api_examples
 import api_reference
 import delivery_tables
+import option_tables
 import public_interface
 import reference_tables as tables
 import schema_files
@@ -25,7 +26,6 @@ from flask import g
 from prometheus_client import Counter, Gauge
 from prometheus_client.core import Metric
 
-from fencepost import settings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import current_request_connection
@@ -36,7 +36,6 @@ from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
 from fencepost.store.rows import read_database_time
-from fencepost.subscriptions.options import options_as_markdown
 from fencepost.subscriptions.states import changes_as_markdown
 from fencepost.worker import metrics as worker_metrics
 
@@ -98,9 +97,9 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
     "docs/reference/python.md": {"client": tables.client_methods},
-    "docs/reference/settings.md": {"settings": settings.settings_as_markdown},
+    "docs/reference/settings.md": {"settings": option_tables.settings},
     "docs/reference/subscriptions.md": {
-        "options": options_as_markdown,
+        "options": option_tables.options,
         "states": changes_as_markdown,
     },
 }

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import click
 from markdown_tables import table
@@ -19,7 +19,7 @@ from fencepost import events, models, ndjson, shapes, text
 from fencepost.access import identities
 from fencepost.catalogue import entries, importing, json_schemas, schema_checker, schema_repairs
 from fencepost.cli import publish as publish_command
-from fencepost.cli.root import cli
+from fencepost.cli.root import CommandWithExamples, cli
 from fencepost.client import Fencepost
 from fencepost.dashboard.api import errors, requests
 from fencepost.dashboard.ui import export, unsent
@@ -68,8 +68,9 @@ def _command(context: click.Context) -> Iterator[str]:
     usage = " ".join([path, *command.collect_usage_pieces(context)])
     examples = (f"$ {example}" for example in getattr(command, "examples", ()))
     yield "\n".join(["```console", f"Usage: {usage}", *examples, "```"])
-    records = (each.get_help_record(context) for each in command.params)
-    if rows := [(f"`{flags}`", _escape_markdown(words)) for flags, words in filter(None, records)]:
+    common, rest = cast("CommandWithExamples", command).split_options(context)
+    rows = [(f"`{flags}`", _escape_markdown(words)) for flags, words in common + rest]
+    if rows := [row for row in rows if "--help" not in row[0]]:
         yield table(("Option", "Meaning"), rows)
 
 
@@ -108,7 +109,7 @@ _CODES: Final = {
     "not_found": "It does not exist, or belongs to another tenant",
     "method_not_allowed": "See the header `Allow`",
     "request_timeout": "The body did not arrive in time",
-    "conflict": "Its present state does not allow this; nothing was changed",
+    "conflict": "The object's present state does not allow this, so nothing was changed",
     "idempotency_key_reused": "The key was used for another request",
     "answer_lost": "The first call with this key took effect, but its answer was not kept",
     "too_large": "The body is beyond [a limit](limits.md)",
@@ -122,7 +123,7 @@ _CODES: Final = {
     "database_unavailable": "PostgreSQL cannot be reached, or is read-only",
     "key_unavailable": "An encryption key is missing",
     "overloaded": "Too many such requests are in progress",
-    "partly_published": "A fleet's node failed during a batch; see `lines`. A 409 if repeating it is unsafe.",
+    "partly_published": "One of [several databases](fleet.md#when-a-node-is-away) failed during a batch. The status is 409 if repeating the batch is unsafe",
     "schema_unknown": "Run `fencepost migrate`, or upgrade this dashboard",
     "tenant_moving": "The tenant is moving to another node",
     "too_slow": "The query took too long; narrow its filters",
@@ -155,17 +156,16 @@ def dead_reasons() -> str:
 
 _ALERTS: Final = {
     AlertKind.DLQ_GROWING: "{least:g} dead letters from the last hour remain",
-    AlertKind.RETRIES_HIGH: "{least:.0%} of all attempts, and of at least {among}, are retries",
-    AlertKind.QUEUE_OLD: "Work is {time} overdue, apart from replays, pauses, holds and what"
-    " [our own outage](health.md#our-own-outages) delays",
-    AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#incidents)."
-    " At most 200 of these open every 20 seconds, the oldest first",
-    AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
-    AlertKind.SUBSCRIPTION_OFF: "A 410 [turned it off](subscriptions.md#states); one event, already closed",
+    AlertKind.RETRIES_HIGH: "{least:.0%} of all attempts are retries, and there were at least {among} attempts",
+    AlertKind.QUEUE_OLD: "A delivery is {time} overdue, and no pause, hold, replay or"
+    " [outage on your side](health.md#our-own-outages) explains that",
+    AlertKind.SUBSCRIPTION_FAILING: "A subscription [keeps failing](health.md#incidents)",
+    AlertKind.SUBSCRIPTION_PAUSED: "An endpoint answered 410, failed for five days or was paused by hand",
+    AlertKind.SUBSCRIPTION_OFF: "A 410 [turned a subscription off](subscriptions.md#states). This alert is one event, whose state is `closed`",
     AlertKind.SENDING_ON_HOLD: "A hold has stood for {time}",
     AlertKind.TENANT_PAUSED: "A paused tenant has kept a delivery waiting for {time}",
-    AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
-    AlertKind.WORKERS_GONE: "No worker ran for {time}; one event, sent afterwards",
+    AlertKind.DELIVERIES_BLOCKED: "[A reason on your side](health.md#reasons) blocks deliveries. Each reason has its own alert",
+    AlertKind.WORKERS_GONE: "No worker ran for {time}. This alert is one event, which is sent once a worker is back",
     AlertKind.TRANSACTION_OLD: "A transaction is over {time} old",
     AlertKind.JOB_FAILING: "A worker's background job has failed three times in a row",
     AlertKind.CLOCK_WRONG: "The clocks of a worker and the database differ by {time}",
@@ -280,9 +280,9 @@ def limits() -> str:
             "Life of a portal link": _time(identities.MAX_PORTAL_LINK_TTL_SECONDS),
         },
         "Customer": {
-            "Endpoints; then 409": setting("tenant_max_endpoints"),
-            "Replays and backfills an hour; then 429": setting("tenant_replays_per_hour"),
-            "Test events a minute; then 429": subscriptions.MAX_TEST_EVENTS_PER_MINUTE,
+            "Endpoints": setting("tenant_max_endpoints"),
+            "Replays and backfills an hour": setting("tenant_replays_per_hour"),
+            "Test events a minute": subscriptions.MAX_TEST_EVENTS_PER_MINUTE,
             "API tokens": MAX_TOKENS_PER_TENANT,
             "Deadline": _time(spec.MAX_CUSTOMER_ATTEMPT_SECONDS),
             "Overlap of two secrets": _time(subscriptions.MAX_CUSTOMER_SECRET_OVERLAP),
@@ -326,7 +326,7 @@ def limits() -> str:
             "Events searched for a part of a key or type": deliveries.MAX_EVENTS_SEARCHED,
             "Events searched at a time for a type, or under Not sent": event_log.TYPE_FILTER_SCAN_LIMIT,
             "The same, for one page of deliveries": unsent.SCAN_LIMIT_AMONG_DELIVERIES,
-            "Events counted in each place of an endpoint's account": account.MAX_COUNTED,
+            "Events in each count of an incident": account.MAX_COUNTED,
         },
     }
     rows = (

@@ -1,4 +1,4 @@
-"""The benchmark part with endpoints that are down. docs/reference/performance.md has its method."""
+"""The benchmark part with endpoints that are down. docs/reference/benchmarks.md names it."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ from fencepost.subscriptions.egress import EndpointEgressRules, IpNetwork
 from fencepost.subscriptions.options import HTTP_METHODS
 from fencepost.text import bracket_if_ipv6
 
-_GENERATED_KEY_HELP_TEXT: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
+_GENERATED_KEY_HELP_TEXT: Final = "generated, but only for the embedded database"
 
 _SMALLER_LARGER_SETTING_PAIRS: Final = (
     ("connect_seconds", "deadline_seconds"),
@@ -78,190 +78,208 @@ class Settings:
 
     database_url: str | None = declare_setting(
         read.parse_database_url,
-        "the PostgreSQL database (15 or later) that your application publishes from",
-        shown="embedded PostgreSQL in `FENCEPOST_HOME`",
+        "The URL of the PostgreSQL database (15 or later) that your application publishes from",
+        shown="the embedded database",
         secret=True,
     )
     platform: bool = declare_setting(
         read.parse_bool,
-        "`1` reads the `DATABASE_URL` and `PORT` of a [hosting platform](../guides/platforms.md),"
-        " and trusts its router",
+        "`1` reads `DATABASE_URL` and `PORT`, as [hosting platforms](../guides/platforms.md) set"
+        " them, and trusts the platform's proxies",
         default="0",
     )
     replica_url: str | None = declare_setting(
         read.parse_database_url,
-        "standby for exports and API statistics; the primary covers replication lag",
+        "The URL of a [standby](../guides/maintenance.md#failover), which then serves exports"
+        " and the API's statistics",
         shown="none",
         secret=True,
     )
     schema: str = declare_setting(
-        read.parse_schema_name, "schema for Fencepost's tables", default="public"
+        read.parse_schema_name,
+        "The PostgreSQL schema that holds Fencepost's tables",
+        default="public",
     )
     outbox: bool = declare_setting(
         read.parse_bool,
-        "`1` makes `publish()` write to the table `fencepost_outbox`, for the"
-        " [relay](../guides/relay.md)",
+        "`1` makes `publish()` write to the table `fencepost_outbox`, for [the"
+        " relay](../guides/relay.md)",
         default="0",
     )
     outbox_compression: bool = declare_setting(
         read.parse_bool,
-        "`1` makes `publish()` [compress](outbox.md#from-python) what it writes to that table",
+        "`1` makes `publish()` [compress](outbox.md#from-python) the rows that it writes to"
+        " `fencepost_outbox`",
         default="0",
     )
     home: Path = declare_setting(
         read.parse_folder,
-        "folder for the embedded database and generated keys",
+        "The folder for the embedded database and its generated keys",
         default="./.fencepost",
     )
     keys: str | None = declare_setting(
         read.encryption_keys_parser("FENCEPOST_KEYS"),
-        "payload keys, comma-separated: `id:base64key`, `aws-kms:<key id>` or a generated secret;"
-        " the first encrypts",
+        "The [keys](../guides/access.md#encryption-keys) that encrypt payloads. An application"
+        " that publishes from Python needs them too",
         shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
     endpoint_keys: str | None = declare_setting(
         read.encryption_keys_parser("FENCEPOST_ENDPOINT_KEYS"),
-        "keys for secrets, headers, URLs and responses; same format; never share with producers",
+        "The keys that encrypt endpoints' URLs, secrets, headers and responses. Never give them"
+        " to your application",
         shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
     secret_key: str | None = declare_setting(
         read.parse_secret_key,
-        "signs cookies and cursors",
+        "The key with which the dashboard signs cookies and the cursors of lists",
         shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
     admin_name: str = declare_setting(
-        read.parse_printable_line, "the name of the first administrator", default="admin"
+        read.parse_printable_line, "The name of the first administrator", default="admin"
     )
     admin_password: str | None = declare_setting(
         read.parse_printable_line,
-        "`migrate` adds that user with this password, unless the name is taken",
+        "The first administrator's password. `migrate` adds that user, unless the name is taken",
         shown="none",
         secret=True,
     )
     admin_token: str | None = declare_setting(
         read.parse_given_token,
-        "a generated secret, which `migrate` makes an admin's API token, once",
+        "A generated secret, which `migrate` stores once as an admin's API token",
         shown="none",
         secret=True,
     )
     require_sealed: bool = declare_setting(
-        read.parse_bool, "`1` rejects unencrypted payloads from the SQL functions", default="0"
+        read.parse_bool,
+        "`1` turns off publishing in SQL, so that no payload reaches the database unencrypted."
+        " Run `migrate` after a change",
+        default="0",
     )
     bind: read.ListenAddress = declare_setting(
-        read.parse_listen_address, "dashboard address", default="127.0.0.1:8080"
+        read.parse_listen_address,
+        "The address on which the dashboard listens",
+        default="127.0.0.1:8080",
     )
     dashboard_processes: int = declare_setting(
         read.integer_parser(1, 64),
-        "dashboard processes; each uses about one core at most",
+        "The number of dashboard processes. Each uses about one core at most",
         default="1",
     )
     keepalive_seconds: int = declare_setting(
         read.integer_parser(1, 7200),
-        "how long the dashboard keeps an idle connection; must exceed your load balancer's timeout",
+        "How long the dashboard keeps an idle connection. It must be longer than your load"
+        " balancer's timeout",
         default="75",
         unit="seconds",
     )
     worker_bind: read.ListenAddress | None = declare_setting(
         read.parse_listen_address_or_off,
-        "where a worker serves `/metrics` and `/healthz`",
+        "The address on which a worker serves `/metrics` and `/healthz`",
         default="off",
     )
     trusted_hosts: tuple[str, ...] = declare_setting(
         read.parse_host_names,
-        "dashboard host names, comma-separated",
+        "The host names under which the dashboard answers, with commas between",
         shown="the host of `FENCEPOST_BIND`",
     )
     proxy_hops: int = declare_setting(
         read.integer_parser(0, 10),
-        "number of proxies whose `X-Forwarded-*` headers to trust",
+        "The number of reverse proxies whose `X-Forwarded-*` headers the dashboard trusts",
         default="0",
     )
     node_name: str = declare_setting(
-        read.parse_node_name, "name in trails and worker ids", shown="the host name"
+        read.parse_node_name,
+        "This machine's name in timelines and in workers' ids",
+        shown="the host name",
     )
     environment: str = declare_setting(
         read.parse_display_label,
-        "a name such as `production`, shown on every page; workers send nothing from a"
-        " [database that has another](../guides/copies.md)",
+        "A name such as `production`, shown on every page. Workers send nothing from [a database"
+        " that has another name](../guides/copies.md)",
         default="",
     )
     notice: read.TextWithLink = declare_setting(
         read.parse_text_with_link,
-        "a line above every page, but not in the portal; it may end in `[label](URL)`",
+        "A line of text above every page of the dashboard. It may end in `[label](URL)`",
         default="",
     )
     log_format: str = declare_setting(
-        read.choice_parser("logfmt", "json"), "`logfmt` or `json`", default="logfmt"
+        read.choice_parser("logfmt", "json"),
+        "The format of log lines: `logfmt` or `json`",
+        default="logfmt",
     )
     transport: str = declare_setting(
         read.choice_parser("native", "requests", "curl"),
-        "HTTP client: `native` (also called `curl`), or `requests`",
+        "The HTTP client: `native`, or the slower `requests`. `curl` is another name for `native`",
         shown="`native`",
     )
     deadline_seconds: float = declare_setting(
         read.seconds_parser(0.1, 300),
-        "total timeout per attempt, with DNS",
+        "How long one attempt may take, including the DNS lookup",
         default="15",
         unit="seconds",
     )
     connect_seconds: float = declare_setting(
         read.seconds_parser(0.1, 300),
-        "connect timeout, within the deadline",
+        "How much of the deadline may go to connecting",
         default="5",
         unit="seconds",
     )
     lease_seconds: float = declare_setting(
         read.seconds_parser(1, 3600),
-        "lease length; renewed every third of it, and at least every 10 s",
+        "How long a dead worker's deliveries wait before another worker takes them",
         default="30",
         unit="seconds",
     )
     concurrency: int = declare_setting(
         read.integer_parser(1, 10_000),
-        "requests in flight per worker process",
+        "How many requests one worker process may have open",
         shown="`64` with `requests`, `1000` with `native`",
     )
     max_in_flight_per_subscription: int | None = declare_setting(
         read.integer_parser(1, 1000),
-        "requests in flight per worker and subscription",
-        shown="`32`, and up to `400` while the receiver answers as fast",
+        "How many requests one worker may have open to one subscription",
+        shown="`32`, and up to `400` while the receiver stays fast",
     )
     allow_networks: tuple[IpNetwork, ...] = declare_setting(
         read.parse_networks,
-        "private CIDRs that endpoints may use; Fencepost itself, its database and cloud metadata "
-        "services need an exact `/32`",
+        "Private networks, such as `10.0.0.0/8`, that [your own subscriptions may"
+        " reach](security.md#outbound-requests)",
         default="",
     )
     tenant_allow_networks: tuple[IpNetwork, ...] = declare_setting(
-        read.parse_networks, "private CIDRs that tenants' endpoints may use", default=""
+        read.parse_networks, "Private networks that customers' endpoints may be in", default=""
     )
     practice_port: int = declare_setting(
         read.integer_parser(0, 65535),
-        "the one port of 127.0.0.1 that is open, for the practice receiver; `fencepost up` chooses"
-        " one unless this is set, and runs none if it is `0`",
+        "The port of the practice receiver on 127.0.0.1. `fencepost up` chooses one unless this"
+        " is set, and runs none if it is `0`",
         default="0",
         shown="none",
     )
     outgoing_proxy: str | None = declare_setting(
         read.parse_proxy_url,
-        "HTTP proxy that tunnels all requests (`CONNECT`), as `http://user:password@host:3128`",
+        "An [HTTP proxy](../guides/endpoints.md#outgoing-proxy) for all requests, as"
+        " `http://user:password@host:3128`",
         shown="none",
         secret=True,
     )
     outgoing_proxy_resolves: bool = declare_setting(
-        read.parse_bool, "`1` leaves DNS, and so the address guard, to the proxy", default="0"
+        read.parse_bool,
+        "`1` lets the proxy look up host names. The proxy must then block private addresses itself",
+        default="0",
     )
     outgoing_proxy_bypass: tuple[str, ...] = declare_setting(
         read.parse_host_names,
-        "hosts reached without the proxy, comma-separated; `.corp` includes subdomains",
+        "Hosts to reach without the proxy, with commas between. `.corp` includes subdomains",
         shown="none",
     )
     allow_http: bool = declare_setting(
         read.parse_bool,
-        "`1` allows plain HTTP URLs",
+        "`1` allows endpoints with plain `http://` URLs",
         shown="`1` with the embedded database, else `0`",
     )
     legacy_ciphers: bool = declare_setting(
@@ -270,221 +288,248 @@ class Settings:
         default="0",
     )
     max_payload_bytes: int = declare_setting(
-        read.integer_parser(1, 67_108_864), "maximum payload size", default="262144", unit="bytes"
+        read.integer_parser(1, 67_108_864),
+        "The size of the largest payload that can be published. Run `migrate` after a change",
+        default="262144",
+        unit="bytes",
     )
     max_bytes_in_flight: int = declare_setting(
         read.integer_parser(1, 2**40),
-        "memory per worker process for payloads over 16 KiB; further ones wait",
+        "How much memory one worker process uses for payloads over 16 KiB. Further ones wait",
         default="25165824",
         unit="bytes",
     )
     max_batch_bytes: int = declare_setting(
         read.integer_parser(1, 1_073_741_824),
-        "NDJSON batch size limit",
+        "The size of the largest batch of events that the API accepts",
         default="16777216",
         unit="bytes",
     )
     doorbell: bool = declare_setting(
         read.parse_bool,
-        "`0` polls 8 times a second instead of using `NOTIFY`",
+        "`0` makes workers poll eight times a second, instead of being woken by `NOTIFY`",
         default="1",
     )
     keep_responses: str = declare_setting(
         read.choice_parser("none", "failures", "all"),
-        "response bodies to store, encrypted: `none`, `failures` or `all`",
+        "Which response bodies are stored, encrypted: `none`, `failures` or `all`",
         default="failures",
     )
     retention_days: int = declare_setting(
         read.integer_parser(1, 3650),
-        "how long finished deliveries are kept; DLQ entries stay until resolved",
+        "How long finished events are kept. A dead letter stays until it is replayed or discarded",
         default=str(DEFAULT_RETENTION.days),
         unit="days",
     )
     dead_letter_retention_days: int | None = declare_setting(
         read.integer_parser(1, 3650),
-        "days until a dead letter [expires](../guides/maintenance.md#retention): it is discarded,"
-        " and later deleted like any finished delivery",
+        "After this many days, a dead letter [is discarded](../guides/maintenance.md#retention)",
         shown="forever",
     )
     rebuild_indexes: bool = declare_setting(
         read.parse_bool,
-        "`0` keeps workers from [rebuilding indexes](../guides/maintenance.md#disk-space)",
+        "`0` keeps workers from [rebuilding indexes](database.md#rebuilding-indexes)",
         default="1",
     )
     audit_retention_days: int | None = declare_setting(
         read.integer_parser(30, 36500),
-        "days to keep audit entries, finished bulk actions and tenants' ended tokens; at least 30,"
-        " and never less than deliveries",
+        "How many days [the audit log](what-is-kept.md#limiting-the-audit-log) is kept. It must"
+        " be at least 30",
         shown="forever",
     )
     header_prefix: str = declare_setting(
         read.parse_header_name_prefix,
-        "begins the names of our headers; with another, such as `X-Acme-`, tests and notices are"
-        " of the types `webhook.…`",
+        "How the names of Fencepost's request headers begin. With your own, such as `X-Acme-`,"
+        " tests and notices get the types `webhook.…`",
         default=DEFAULT_HEADER_PREFIX,
     )
     event_type_header: str | None = declare_setting(
-        str, "the header with the event's type", shown="the prefix and `Event-Type`"
+        str,
+        "The name of the header that carries the event's type",
+        shown="the prefix and `Event-Type`",
     )
     user_agent: str | None = declare_setting(
         read.parse_header_value,
-        "the `User-Agent` of requests",
+        "The `User-Agent` of requests",
         shown="`Fencepost/VERSION`, or `Webhooks` with another prefix",
     )
     signature_scheme: str = declare_setting(
         read.choice_parser(*signing.SIGNATURE_SCHEMES),
-        "the scheme of new subscriptions",
+        "The [signature scheme](signatures.md)",
         default="standard",
     )
     signature_header: str | None = declare_setting(
-        str, "their `signature_header`", shown="the scheme's"
+        str, "The name of the signature's header", shown="the scheme's"
     )
     signature_algorithm: str | None = declare_setting(
         read.choice_parser(*signing.HMAC_ALGORITHMS),
-        "their `signature_algorithm`",
+        "The hash of a [custom signature](signatures.md#a-custom-signature)",
         shown="`sha256`",
     )
     signature_encoding: str | None = declare_setting(
         read.choice_parser(*signing.SIGNATURE_ENCODINGS),
-        "their `signature_encoding`",
+        "The encoding of a custom signature",
         shown="`hex`",
     )
     signature_prefix: str | None = declare_setting(
         read.parse_signature_prefix,
-        r"their `signature_prefix`; write a final space as `\s`",
+        r"The text in front of a custom signature. Write a final space as `\s`",
         shown="none",
     )
     signature_content: str | None = declare_setting(
-        read.parse_signed_content_format, "their `signature_content`", shown="`body`"
+        read.parse_signed_content_format, "What a custom signature covers", shown="`body`"
     )
     signature_timestamp_header: str | None = declare_setting(
-        str, "their `signature_timestamp_header`", shown="none"
+        str, "The header for the timestamp of a custom signature", shown="none"
     )
     standard_signature: bool = declare_setting(
-        read.parse_bool, "`1` gives them the signature of Standard Webhooks too", default="0"
+        read.parse_bool, "`1` sends the signature of Standard Webhooks too", default="0"
     )
     header_templates: tuple[str, ...] = declare_setting(
         read.parse_header_templates,
-        "their [header templates](signatures.md#header-templates), on lines or between `;`",
+        "[Header templates](signatures.md#header-templates), one on each line or with `;` between",
         default="",
         shown="none",
     )
     http_method: str = declare_setting(
-        read.choice_parser(*HTTP_METHODS), "their method: `POST`, `PUT` or `PATCH`", default="POST"
+        read.choice_parser(*HTTP_METHODS),
+        "The method of requests: `POST`, `PUT` or `PATCH`",
+        default="POST",
     )
     off_when_gone: bool = declare_setting(
-        read.parse_bool, "`1` lets a 410 turn them off, instead of pausing them", default="0"
+        read.parse_bool,
+        "`1` lets a 410 turn a subscription off, instead of pausing it",
+        default="0",
     )
     retry_preset: str = declare_setting(
         read.choice_parser(*RETRY_PRESET_NAMES),
-        "their retries: `three-days`, or `standard-webhooks`, which also retries 4xx",
+        "The [retry schedule](subscriptions.md#retries): `three-days`, or `standard-webhooks`,"
+        " which also retries every 4xx but 410",
         default=DEFAULT_CONVENTIONS.retry_preset,
     )
     retry_statuses: tuple[int, ...] = declare_setting(
         read.parse_failure_statuses,
-        "further statuses that they retry under `three-days`, unless `ordered`; comma-separated",
+        "[Further statuses](subscriptions.md#which-failures-are-retried) that new subscriptions"
+        " retry. We recommend `301,302,303,307,308,401,403,404,405`",
         default="",
         shown="none",
     )
     endpoint_notices: bool = declare_setting(
-        read.parse_bool, "`0` sends tenants' endpoints no notices about their others", default="1"
+        read.parse_bool,
+        "`0` sends a customer's endpoints no [notices](events.md#notices) about their other"
+        " endpoints",
+        default="1",
     )
     public_url: str = declare_setting(
         read.parse_base_url,
-        "where customers reach this server, without `/portal`; its host is trusted",
+        "The address at which customers reach the portal, without `/portal`",
         default="",
         shown="the request's address, or `FENCEPOST_BIND`",
     )
     portal_only: bool = declare_setting(
         read.parse_bool,
-        "`1` makes a dashboard serve only the portal, the customers' API and the probes",
+        "`1` makes a dashboard serve [only the portal](portal.md#a-host-for-the-portal-alone),"
+        " the customers' API and the health checks",
         default="0",
     )
     portal_name: str = declare_setting(
-        read.parse_display_label, "your company's name in the portal", default=""
+        read.parse_display_label, "Your company's name, as the portal shows it", default=""
     )
     portal_logo: str = declare_setting(
         read.parse_image_url_or_path,
-        "its logo: an SVG, PNG, JPEG or WebP file, or an HTTPS URL",
+        "Your logo: an SVG, PNG, JPEG or WebP file, or an HTTPS URL",
         default="",
     )
     portal_accent: str = declare_setting(
-        read.parse_colour, "its colour, such as `#635bff`", default=""
+        read.parse_colour, "The portal's accent colour, such as `#635bff`", default=""
     )
     portal_origins: tuple[str, ...] = declare_setting(
         read.parse_csp_origins,
-        "origins that may frame the portal or be returned to, comma-separated",
+        "The origins of your pages that may embed the portal, with commas between",
         default="",
     )
     portal_page: str = declare_setting(
         read.parse_portal_page_url,
-        "your page that shows the portal, for links in e-mail; `{tenant}` stands for the id",
+        "The address of your page that shows the portal, for links in e-mail. `{tenant}` stands"
+        " for the tenant's id",
         default="",
     )
     smtp_url: str | None = declare_setting(
         read.parse_smtp_url,
-        "mail server, as `smtp://user:password@host:587` (STARTTLS) or `smtps://…:465`",
+        "The mail server, as `smtp://user:password@host:587` (STARTTLS) or `smtps://…:465`",
         shown="none: no e-mail is sent",
         secret=True,
     )
     mail_from: str = declare_setting(
-        read.parse_mail_address, "the sender's address in e-mail", default=""
+        read.parse_mail_address, "The sender's address in e-mail", default=""
     )
     alert_emails: tuple[str, ...] = declare_setting(
-        read.parse_mail_addresses, "operators who get alerts by e-mail, comma-separated", default=""
+        read.parse_mail_addresses,
+        "The addresses that get alerts by e-mail, with commas between",
+        default="",
     )
     dashboard_url: str = declare_setting(
         read.parse_base_url,
-        "where operators reach the dashboard, for links in their e-mail; its host is trusted",
+        "The address at which your team reaches the dashboard, for links in alerts",
         default="",
     )
     public_docs: bool = declare_setting(
-        read.parse_bool, "`1` shows the event types' documentation without a login", default="0"
+        read.parse_bool,
+        "`1` shows the documentation of your event types without a login",
+        default="0",
     )
     tenant_max_endpoints: int = declare_setting(
         read.integer_parser(0, 100_000),
-        "endpoints up to which a tenant can add its own",
+        "How many endpoints a customer can add",
         default="20",
     )
     tenant_replays_per_hour: int = declare_setting(
-        read.integer_parser(0, 1_000_000), "replays that a tenant can start per hour", default="100"
+        read.integer_parser(0, 1_000_000),
+        "How many replays a customer can start in an hour",
+        default="100",
     )
     oidc_issuer: str = declare_setting(
         read.parse_oidc_issuer,
-        "URL of the OpenID provider for single sign-on",
+        "The URL of the OpenID Connect provider",
         default="",
         shown="off",
     )
     oidc_client_id: str = declare_setting(
-        read.parse_printable_line, "the dashboard's client id there", default=""
+        read.parse_printable_line, "The dashboard's client id at the provider", default=""
     )
     oidc_client_secret: str | None = declare_setting(
-        read.parse_printable_line, "its secret", shown="none, for a public client", secret=True
+        read.parse_printable_line,
+        "The dashboard's client secret",
+        shown="none, for a public client",
+        secret=True,
     )
     oidc_auth_method: str | None = declare_setting(
         read.choice_parser("client_secret_basic", "client_secret_post"),
-        "how the secret is sent: `client_secret_basic` or `client_secret_post`",
+        "How the client secret is sent: `client_secret_basic` or `client_secret_post`",
         shown="the first of these that the provider offers",
     )
     oidc_scopes: tuple[str, ...] = declare_setting(
-        read.parse_oauth_scopes, "scopes to request", default="openid profile email"
+        read.parse_oauth_scopes, "The scopes to ask for", default="openid profile email"
     )
     oidc_role_claim: str = declare_setting(
         read.parse_printable_line,
-        "claim that decides the role, such as `roles` or `realm_access.roles`",
+        "The claim that decides a user's role, such as `roles` or `realm_access.roles`",
         default="groups",
     )
     oidc_roles: tuple[tuple[str, str], ...] = declare_setting(
         read.parse_sso_role_mapping,
-        "its values and their roles, as `sre=admin,support=viewer`; the highest wins",
+        "The role for each value of that claim, as in `sre=admin,support=viewer`. The highest"
+        " role wins",
         default="",
     )
     oidc_default_role: str | None = declare_setting(
-        read.parse_user_role, "role of anyone whom no value matches", shown="none: they are refused"
+        read.parse_user_role,
+        "The role of anyone whose claim matches none of those values",
+        shown="none: they are refused",
     )
     oidc_name: str = declare_setting(
         read.parse_display_label,
-        "the provider's name on the login button",
+        "The provider's name on the login button",
         default="single sign-on",
     )
     is_embedded: bool = False
@@ -616,15 +661,6 @@ class Settings:
 
 
 SETTING_DEFINITIONS: Final = settings_of(Settings)
-
-
-def settings_as_markdown() -> str:
-    """Render the settings table for the docs."""
-    lines = ["| variable | default | |", "|---|---|---|"]
-    for entry in SETTING_DEFINITIONS:
-        unit = f" ({entry.unit})" if entry.unit else ""
-        lines.append(f"| `{entry.name}` | {entry.shown}{unit} | {entry.help} |")
-    return "\n".join(lines)
 
 
 def _logo_file_errors(logo: str | None) -> list[str]:

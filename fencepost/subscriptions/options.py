@@ -526,20 +526,3 @@ def required_worker_revision(options: SubscriptionOptions) -> str | None:
         if option.since and getattr(options, name) != option.default
     ]
     return max(revisions, default=None)
-
-
-def options_as_markdown() -> str:
-    """Render the table of subscription options for the reference docs."""
-    lines = ["| Field and flag | Meaning |", "|---|---|"]
-    for name, option in OPTIONS_BY_NAME.items():
-        default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
-        sentences = [option.help, f"Takes {option.kind.valid_values_text}."]
-        if default not in (None, ""):
-            default_text = default if isinstance(default, str) else str(default).lower()
-            sentences.append(f"Default: `{default_text.removesuffix('.0')}`.")
-        if option.has_setting:
-            sentences.append(f"`FENCEPOST_{name.upper()}` sets [the default](#defaults).")
-        if option.by_customers:
-            sentences.append("*Customers may set it.*")
-        lines.append(f"| `{name}`<br>`{option.flag}` | {' '.join(sentences)} |")
-    return "\n".join(lines)

@@ -79,18 +79,18 @@ GONE_REASON: Final = "the endpoint answered 410 Gone"
 """The reason that people read for the cause ``gone``."""
 
 _MADE_BY: Final[Mapping[ChangeCause, str]] = {
-    ChangeCause.OPERATOR: "An operator, also by `apply`",
-    ChangeCause.CUSTOMER: "Its tenant, in the portal or with a bound token",
-    ChangeCause.CONFIGURATION: "`apply` or an import that adds it so, or turns it off",
-    ChangeCause.GONE: "A worker, at a 410; `off_when_gone` chooses the state",
+    ChangeCause.OPERATOR: "An operator, or `apply`",
+    ChangeCause.CUSTOMER: "The customer, in the portal or by the API",
+    ChangeCause.CONFIGURATION: "`apply`, as its file says",
+    ChangeCause.GONE: "A worker, after a 410",
     ChangeCause.FAILING: "A worker, after five days without a success",
     ChangeCause.TENANT_REMOVED: "An operator who removes its tenant",
 }
 _WAITING_EVENTS_AND_INCIDENT: Final[Mapping[SubscriptionState, tuple[str, str]]] = {
-    _PAUSED: ("Held, like new ones", "Stays open"),
-    _OFF: ("Held; new ones pass it by", "Ends, and is not settled"),
-    _ACTIVE: ("Sent, unless discarded", "Goes on until a success"),
-    _REMOVED: ("Become dead letters", "Ends, and is settled"),
+    _PAUSED: ("Go on waiting", "Stays open"),
+    _OFF: ("Go on waiting", "Ends, but its events still count as missing"),
+    _ACTIVE: ("Are sent, unless you discard them", "Goes on until a success"),
+    _REMOVED: ("Are discarded", "Is settled"),
 }
 
 

@@ -17,6 +17,7 @@ from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_ro
 from fencepost.worker import metrics as worker_metrics
 from support import ROOT
 from support.factories import pass_time
+from support.manual import runbooks
 from support.records import Records
 from support.transitions import roll
 
@@ -84,7 +85,7 @@ def test_alert_rules_use_only_exported_metrics(viewer: FlaskClient) -> None:
 
 @pytest.mark.parametrize("alert", re.findall(r"- alert: (\w+)", RULES))
 def test_every_alert_rule_is_in_the_monitoring_guide(alert: str) -> None:
-    assert f"| `{alert}` |" in (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
+    assert f"| `{alert}` |" in runbooks()
 
 
 @pytest.mark.parametrize(

@@ -210,7 +210,7 @@ def test_metrics_add_up_to_those_of_one_database(staged, clients):
     }
     for path in ("deploy/prometheus/fencepost.rules.yml", "deploy/grafana/fencepost.json"):
         assert set(re.findall(r"fencepost_node_\w+", (ROOT / path).read_text("utf-8"))) <= names
-    manual = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
+    manual = (ROOT / "docs/reference/fleet.md").read_text("utf-8")
     assert all(
         f"| `fencepost_{name}` | {text} |" in manual for name, text in NODE_GAUGE_HELP_TEXTS.items()
     )

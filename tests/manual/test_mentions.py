@@ -14,6 +14,7 @@ from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.settings import Settings
 from support import ROOT
+from support.manual import runbooks
 
 DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SETTINGS = {f"FENCEPOST_{name.upper()}" for name in Settings.__dataclass_fields__}
@@ -21,7 +22,9 @@ SETTINGS = {f"FENCEPOST_{name.upper()}" for name in Settings.__dataclass_fields_
 
 def commands(text: str) -> list[str]:
     """Return every ``fencepost`` command in a shell block or in inline code."""
-    shell = re.findall(r"^(?:\w+=\S+ )*(fencepost [a-z](?:'[^']*'|\\\n|.)*)$", text, re.MULTILINE)
+    shell = re.findall(
+        r"^(?:\$ )?(?:\w+=\S+ )*(fencepost [a-z](?:'[^']*'|\\\n|.)*)$", text, re.MULTILINE
+    )
     shell = [each.replace("\\\n", "") for each in shell]
     return shell + re.findall(r"`(fencepost [a-z][^`]*)`", text)
 
@@ -59,5 +62,4 @@ def test_the_reference_explains_every_error() -> None:
 
 @pytest.mark.parametrize("kind", AlertKind)
 def test_every_alert_has_a_runbook(kind: AlertKind) -> None:
-    text = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
-    assert f"| `{kind.event_type}` |" in text
+    assert f"| `{kind.event_type}` |" in runbooks()

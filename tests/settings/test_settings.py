@@ -9,12 +9,13 @@ import traceback
 from collections.abc import Mapping
 from pathlib import Path
 
+import option_tables
 import pytest
 
 from fencepost.access.identities import USER_ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
-from fencepost.settings import SETTING_DEFINITIONS, Settings, settings_as_markdown
+from fencepost.settings import SETTING_DEFINITIONS, Settings
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create_secret
 from fencepost.settings.values import ListenAddress
 
@@ -450,7 +451,7 @@ def test_every_setting_is_described_and_its_default_is_legal() -> None:
         assert setting.help
         if setting.default:
             setting.parse(setting.default)
-        assert f"| `{setting.name}` |" in settings_as_markdown()
+        assert f"| `{setting.name}` |" in option_tables.settings()
 
 
 OIDC = {"FENCEPOST_OIDC_ISSUER": "https://id.example/", "FENCEPOST_OIDC_CLIENT_ID": "fencepost"}
