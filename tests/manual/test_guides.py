@@ -1,4 +1,4 @@
-"""The README and the guides, typed in reading order, in one directory with the wheel."""
+"""The README and the guides, typed in reading order, with the wheel."""
 
 import re
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ import pytest
 
 from support import ROOT
 from support.commands import Terminal, steps
-from support.manual import INCIDENT_STORIES, TUTORIAL, guide, running_up
+from support.manual import INCIDENT_STORIES, OUTSIDE, TUTORIAL, follow_readme, guide, running_up
 from support.ports import free_port
 
 pytestmark = pytest.mark.slow
@@ -27,8 +27,7 @@ WITH_A_RIG_OF_THEIR_OWN = {
 }
 """Guides that need more than `fencepost up`, and the tests that follow them."""
 START, _ = TUTORIAL[1]
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-GUIDES = re.findall(r"\(docs/guides/([\w-]+)\.md\)", README.partition("## The manual")[2])
+GUIDES = re.findall(r"\(guides/([\w-]+)\.md\)", (ROOT / "docs/contents.md").read_text("utf-8"))
 
 
 @pytest.fixture(scope="module")
@@ -51,8 +50,6 @@ def follow(server_env, place):
             yield terminal
 
     with running_up(server_env, place / "guides", START, **proxy) as environ:
-        with follow(README) as terminal:
-            terminal.follow("fencepost delivery list --tenant acme --state retried", "invoice.paid")
         yield follow
 
 
@@ -63,7 +60,20 @@ def python_of(page):
         yield f"python - <<'END'\n{code}END", ""
 
 
-def test_the_readme_lists_every_guide_and_each_has_a_test():
+def test_the_readme_delivers_an_event_without_a_warning_of_doctor(server_env, place):
+    folder = place / "readme"
+    folder.mkdir()
+    (folder / "venv").symlink_to(server_env.parent)
+    environ = OUTSIDE | {"FENCEPOST_BIND": f"127.0.0.1:{free_port()}"}
+    with (
+        Terminal(folder, environ, name="first") as first,
+        Terminal(folder, environ, name="second") as second,
+    ):
+        first.type(". venv/bin/activate")
+        follow_readme(first, second)
+
+
+def test_the_contents_list_every_guide_and_each_has_a_test():
     assert sorted(GUIDES) == sorted(path.stem for path in ROOT.glob("docs/guides/*.md"))
     for name, test in WITH_A_RIG_OF_THEIR_OWN.items():
         assert re.search(f'guide(s/|\\("){name}', (ROOT / "tests" / test).read_text("utf-8"))

@@ -81,7 +81,7 @@ def installed(wheel, place):
 
 
 class Site:
-    """``fencepost up`` of one installation, in which acme has an endpoint."""
+    """``fencepost up`` of one installation, with an endpoint for all events."""
 
     def __init__(self, installed, extras, folder, environ, receiver):
         self._installed = installed
@@ -135,7 +135,7 @@ def serving(installed, place):
             eventually(lambda: terminal.shows("Ctrl-C stops everything."), within=90)
             site = Site(installed, extras, folder, environ, receiver)
             site.environ["DATABASE_URL"] = site.command("database-url")
-            site.command("subscription", "add", "billing", receiver.url, "--tenant=acme")
+            site.command("subscription", "add", "billing", receiver.url, "--tenant=*")
             yield site
             assert terminal.end() == 0, terminal.output
 
@@ -183,7 +183,7 @@ def test_package_without_extras_publishes_and_receives(site):
     site.python("", IMPORT, *public)
     site.python("", BILL)
     got = site.request_of(site.python("", PUBLISH, "invoice.sent"))
-    secret = site.command("subscription", "reveal-secret", "billing", "--tenant=acme")
+    secret = site.command("subscription", "reveal-secret", "billing")
     request = json.dumps([got.body.decode(), dict(got.headers), secret])
     assert site.python("", RECEIVE, request) == "[True, False]"
     eventually(lambda: b'{"invoice":7,"amount":1999}' in [x.body for x in site.receiver.requests])

@@ -11,10 +11,9 @@ import pytest
 from uv import find_uv_bin
 
 from support import ROOT
-from support.commands import Terminal, steps
-from support.manual import OUTSIDE
+from support.commands import Terminal
+from support.manual import OUTSIDE, follow_readme
 from support.ports import free_port
-from support.waiting import eventually
 
 APPLICATION = """
 [project]
@@ -89,9 +88,6 @@ def test_non_root_user_can_install_and_follow_the_readme(source, wheel, place):
         "HOME": str(home),
         "PIP_CONSTRAINT": shutil.copy(ROOT / "constraints.txt", home),
         "FENCEPOST_BIND": f"127.0.0.1:{free_port()}",
-        # The proxy is closed, so no webhook leaves this machine.
-        "FENCEPOST_OUTGOING_PROXY": f"http://127.0.0.1:{free_port()}",
-        "FENCEPOST_OUTGOING_PROXY_RESOLVES": "1",
     }
     for path in (home, *home.rglob("*")):
         os.chown(path, user.pw_uid, user.pw_gid)
@@ -102,10 +98,4 @@ def test_non_root_user_can_install_and_follow_the_readme(source, wheel, place):
     ):
         first.type('test "$(id -u)" != 0\npython3 -m venv venv\n. venv/bin/activate')
         first.type(f"pip install --no-compile '{what}'")
-        first.type_ahead("fencepost up")
-        eventually(lambda: first.shows("Ctrl-C stops everything."), within=90)
-        second.type(". venv/bin/activate")
-        for commands, shown in steps((ROOT / "README.md").read_text(encoding="utf-8")):
-            second.follow(commands, shown)
-        second.follow("fencepost delivery list --state retried --json", '"invoice.paid"')
-        assert first.end() == 0, first.output
+        follow_readme(first, second)

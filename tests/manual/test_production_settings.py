@@ -12,7 +12,7 @@ from support import ROOT
 @pytest.mark.parametrize(
     "path",
     [
-        "README.md",
+        "docs/reference/subscriptions.md",
         "deploy/compose/settings.env",
         "deploy/kubernetes/kustomization.yaml",
         *(f"docs/guides/{name}.md" for name in ("platforms", "django", "fastapi")),

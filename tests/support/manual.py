@@ -27,6 +27,24 @@ def guide(name):
     return (ROOT / f"docs/guides/{name}.md").read_text(encoding="utf-8")
 
 
+def runbooks():
+    """Return the guides that say what to do about each alert."""
+    return guide("monitoring") + guide("relay") + guide("fleet")
+
+
+def follow_readme(first, second):
+    """Start Fencepost as the README says, and deliver its event. Both terminals have its venv."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").replace("18080", str(free_port()))
+    first.type_ahead(re.search(r"^\$ (.*fencepost up)$", readme, re.MULTILINE)[1])
+    eventually(lambda: first.shows("Ctrl-C stops everything."), within=90)
+    for commands, shown in steps(readme):
+        second.follow(commands, shown)
+    assert second.shows("DELIVERED")
+    second.type("fencepost doctor")
+    assert set(re.findall(r"^(ok|warning|problem) ", second.output, re.MULTILINE)) == {"ok"}
+    assert first.end() == 0, first.output
+
+
 def install_as_told(folder: Path, what: object) -> Path:
     """Type the tutorial's first block in a new folder, and return the environment's ``bin``."""
     folder.mkdir()
