@@ -5,7 +5,8 @@ join a few at a time, so that a healthy one never waits for a round of thousands
 
 An endpoint that hangs is not known to fail until its first timeout. So while the worker is
 congested, only those that have just answered count as healthy. The others are "unproven", and
-share three quarters of the slots with the failing ones.
+share three quarters of the slots with the failing ones. So a healthy but unproven endpoint can
+wait until each hanging one has timed out once: about two minutes for 5,000 of them and one worker.
 """
 
 from __future__ import annotations

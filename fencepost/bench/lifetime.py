@@ -2,6 +2,13 @@
 
 It runs in equal rounds. While one round's events are published and delivered, those of the round
 before expire: retention alone sees a clock that is ahead by the time that events are kept.
+
+The first round gives the disk, and the third the CPU and WAL. That one begins with a checkpoint, so
+that expiry writes whole pages to WAL, as it does for old events. A round as long as
+``checkpoint_timeout`` gives the most realistic WAL, and one of fewer than some thousand events
+overstates it. The indexes still grow in the third round, since PostgreSQL reuses their pages only
+after a later vacuum. With ``--aged``, each vacuum also reads the indexes of the events that never
+expire, which overstates that stage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""The benchmark part with endpoints that are down. docs/reference/benchmarks.md names it."""
+"""The benchmark part with endpoints that are down.
+
+Endpoints have the schedule ``three-days``. Requests and arrivals are counted at the receiver.
+``crowd`` and ``hanging`` run in real time. The others have one worker on a moved clock, which
+understates three costs, for any release:
+
+- What falls due within a step is sent in batches. That saves most for a release that retries most.
+- Background jobs poll once a step, rather than every few seconds. The CPU "without events" is that
+  of as many steps on the empty database, scaled from an hour of them, and is part of the total.
+- Checkpoints and autovacuum keep real time, so the WAL has fewer full pages.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Attributes CPU time, WAL and disk to the stages of an event's life."""
+"""Attributes CPU time, WAL and disk to the stages of an event's life.
+
+"publishing" is the application's whole transaction. "other" is statistics, incidents, autovacuum
+and all else on the server. PostgreSQL's CPU needs a server on the same host, and each stage's WAL
+needs PostgreSQL 18.
+"""
 
 from __future__ import annotations
 

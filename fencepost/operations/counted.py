@@ -74,7 +74,11 @@ def find_counted(ctx: OperationContext, scope: DeliveryFilter, now: datetime) ->
 
 
 def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Tail:
-    """Return who has the durations of ``scope.counted`` that reach ``scope.min_ms``."""
+    """Return who has the durations of ``scope.counted`` that reach ``scope.min_ms``.
+
+    The search reads the rollups of the worst days, and of their worst minutes and hours. If those
+    are not all, they only supply the candidates, which are then counted over the whole window.
+    """
     # A percentile's link rounds down the lower end of its bucket, into the bucket before.
     first_bucket = bucket_of_duration(scope.min_ms) + 1 if scope.min_ms else 0
     figure = _figure_of(ctx, scope, now, first_bucket)

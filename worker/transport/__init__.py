@@ -1,4 +1,7 @@
-"""HTTP transports: our own, and ``requests`` as the fallback."""
+"""HTTP transports: our own, and ``requests`` as the fallback.
+
+Both speak only HTTP/1.1, because HTTP/2 costs more CPU for requests this small.
+"""
 
 import resource
 import sys

@@ -1,4 +1,8 @@
-"""Asks the kernel whether the bytes written to a socket have reached the peer."""
+"""Asks the kernel whether the bytes written to a socket have reached the peer.
+
+The peer is only the next hop. Bytes that fit into its socket buffer count as received, read or not.
+So do those that a proxy has taken, although it may pass no more on once its backend has answered.
+"""
 
 from __future__ import annotations
 

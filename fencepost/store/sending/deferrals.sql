@@ -1,5 +1,6 @@
 -- Deferring a delivery moves its due time far ahead, so that claims skip it.
--- See "Deferrals" in docs/reference/architecture.md, and the columns in migrations/schema/deliveries.sql.
+-- Its own due time is kept beside that (see migrations/schema/deliveries.sql), and it gets no trail row.
+-- A down endpoint defers it to the end of its retry window, so that its last request needs no further step.
 
 -- name: review_deferrals
 -- Defers each of these deliveries, or ends its deferral, as holds and its endpoint now require.

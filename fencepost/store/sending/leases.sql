@@ -231,7 +231,15 @@ SELECT true FROM webhook_deliveries d
 -- name: claim_due_deliveries
 -- Lease due deliveries.
 -- Each subscription without a tenant, and then each tenant, gets a turn, so that no backlog delays the others.
--- "The claim" in docs/reference/architecture.md explains the steps.
+-- The cost depends on how many subscriptions are visited, not on how many deliveries wait.
+-- The worker passes its free slots, what it holds for each subscription and tenant, and a cursor. The steps are:
+--   1. "visited" finds who has waiting deliveries, by jumping through an index from the cursor.
+--   2. "visitable" drops the subscriptions for which this worker may not send now.
+--   3. "open" reads what each of the others could start, and how much room it has.
+--   4. "flows" and "able" apply the limits that span workers, for subscriptions and for tenants.
+--   5. "suspects" and "due" lock the deliveries, and skip those that are locked already.
+--   6. "moved", "spent" and "trail" write the leases, take from the rate limits' buckets, and add the LEASED rows.
+-- The result also has the next cursor, which limits held deliveries back, and when an idle worker should wake.
 -- n numbers the turns, and k the subscriptions within a tenant's turn.
 -- "slots" is how many more requests the worker can start.
 -- The CTEs visited, able and summary each have a cheaper variant for installations without tenants.

@@ -1,4 +1,7 @@
--- Finds what a figure counted. See "The deliveries behind a figure" in docs/reference/architecture.md.
+-- Finds what a figure counted.
+-- No index has durations, so a list of a figure's deliveries first scans the newest ones.
+-- If that does not fill a page, the rollups say in which subscriptions and periods ("places") to look,
+-- and how many deliveries to expect in each.
 
 -- name: list_places
 SELECT r.subscription_id, r.starts_at, r.starts_at + r.minutes * interval '1 minute', c.count
