@@ -19,6 +19,10 @@ def without_fencepost(
 ) -> Callable[[str | None, str, Mapping[Any, str | None]], bool]:
     """Return an ``include_name`` that hides ``webhook_*`` and ``fencepost_*``, unless yours.
 
+    If you remove a model with such a name, its table is hidden too, so write its ``drop_table``
+    yourself. In a shared schema, Alembic may still read the hidden tables, and warn harmlessly that
+    it does not know the types ``xid8`` and ``pg_snapshot``.
+
     Args:
         metadata: Alembic's ``target_metadata``. Its tables are never hidden.
         default_schema: The first schema on the application's search path.

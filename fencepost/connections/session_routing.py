@@ -124,6 +124,7 @@ def _choose_bind(session: AnyConnection, table: str) -> AnyConnection:
     if len(writers) == 1:
         return writers[0]
     default = _default_write_bind(session)
+    # A two-phase session commits all of its connections or none, so it needs no warning.
     if not session.twophase and default.engine not in _warned_engines:
         _warned_engines.add(default.engine)
         log.warning(

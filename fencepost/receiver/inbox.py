@@ -19,6 +19,9 @@ class Inbox:
     ``once`` records an event in the same transaction as its effects, so they commit or roll back
     together. A crash before the commit leaves nothing behind, and the retry counts as new.
 
+    The inbox ignores ``Fencepost-Token``: the id is enough, and tokens go backwards if Fencepost's
+    database is restored.
+
     Args:
         connection: Any that ``publish`` or ``apublish`` accepts. The inbox never commits.
         endpoint: Distinguishes endpoints that share a database and must each process an event.
