@@ -5,7 +5,9 @@ restores for each statement. Every few seconds it reads the source's clock, then
 and only then puts that time on its badge. So a badge with a time after our own lease began proves
 a second lease: no predecessor can make one, wherever it was frozen. The later reader gives way.
 
-A reader without a visible badge shows in the table's statistics.
+A reader without a visible badge shows in the table's statistics. Those are only a hint, since they
+also count changes that were rolled back. They need ``track_counts`` and a table rather than a view,
+and they miss ``TRUNCATE`` and whatever happens while the relay is not connected.
 """
 
 from __future__ import annotations

@@ -37,6 +37,9 @@ class Identity(NamedTuple):
 class BatchIdentifier:
     """Identifies the rows of one batch. Content is compared only where an id is in use.
 
+    No lock spans nodes. So two tenants' events can keep one id if a node is away, or if two sources
+    write them at the same moment. Both are sent.
+
     Attributes:
         unasked: the nodes that did not answer. Their tenants' rows must wait.
     """

@@ -2,6 +2,9 @@
 
 After a crash between writing and removing, the rows are read again. Their event ids show that they
 were already relayed, so no event is duplicated.
+
+The relay polls. Logical decoding would need a replication right, and a slot that fills the source's
+disk while no worker runs. ``NOTIFY`` would need a trigger, and makes the producers' commits queue.
 """
 
 from __future__ import annotations

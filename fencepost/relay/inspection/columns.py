@@ -72,6 +72,7 @@ def check_columns(table: Table) -> Iterator[Finding]:
 
 def explain_type(table: Table, name: str) -> Finding:
     """Describe a column of the wrong type. Some do no harm while they are NULL."""
+    # The model must change too: its inserts can fail, and GORM's AutoMigrate restores the old type.
     column = table.columns[name]
     is_tolerated = name in {"refs", "subscription"} or (
         _TYPES[name] == "bytea" and column.type == "text"

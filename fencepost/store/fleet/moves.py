@@ -12,6 +12,9 @@ parcel. So an event and its deliveries are never on two nodes.
 
 A move that fails before step 3 commits is undone. After that it can only be finished. If the
 command that ran a move has died, workers undo or finish the move.
+
+Statistics and the audit log stay on the source. The tenant's hourly limit on replays is counted
+from that log, so it starts again.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 PostgreSQL reuses a B-tree page for other keys only once it is empty. Most of our keys rise with
 time, so a dead letter that outlives its neighbours holds a page of each index until a rebuild.
+
+TOAST indexes bloat in the same way, but are not examined. ``REINDEX TABLE`` rebuilds those too.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ No right then keeps a bound request from the tables that have no tenants' view. 
 those views, which comes first in the request's search path, an empty composite type has the name
 of each such table. A query of it fails. One more type marks the installation: see ``single_login``
 in ``conditions.sql``.
+
+Nothing but our code keeps such a request from changing rows that it may only read, or from calling
+an operator's function.
 """
 
 from __future__ import annotations
