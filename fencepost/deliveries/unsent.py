@@ -71,7 +71,11 @@ class UnsentScope(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class UnsentCounts:
-    """The events that had no deliveries yet when counted. See ``shapes.UnsentCounts``."""
+    """The events that had no deliveries yet when counted. See ``shapes.UnsentCounts``.
+
+    Sources and nodes share no snapshot. A row that is relayed during the count may be counted
+    twice, and one of the period that commits after the count is discarded without being counted.
+    """
 
     awaiting_fan_out: int
     by_source: Mapping[str, int | None]

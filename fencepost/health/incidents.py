@@ -34,7 +34,8 @@ DOWN_AFTER: Final = timedelta(minutes=1)
 EVENTS_TO_BE_DOWN: Final = 3
 FAILURES_TO_BE_DOWN: Final = 50
 """An outage of this length makes an endpoint down, if this many events had their first failure in
-it, or it has more failures than two events can have. Retries of a few bad events do neither."""
+it, or it has more failures than two events can have. Retries of a few bad events do neither.
+``webhook_down_endpoints`` leaves out ordered endpoints, which get one event at a time anyway."""
 DOWN_WITH_BAD_EVENTS_AFTER: Final = timedelta(minutes=15)
 _BAD_EVENT_AGE: Final = timedelta(seconds=30)
 """If events kept failing beside the last success, a minute without another one says little."""

@@ -485,6 +485,8 @@ class SubscriptionOptions(SendingOptions):
         "Requests per second, over all workers.",
         FormFieldLayout("limits", "Requests per second", "no limit"),
     )] = None
+    # This counts leases. Once a frozen worker's have expired, other workers send again, even if the
+    # receiver is still working on its requests.
     max_in_flight: Annotated[int | None, OptionDefinition(
         NumberType(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True),
         "Concurrent requests, over all workers.",
