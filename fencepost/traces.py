@@ -2,6 +2,8 @@
 
 Fencepost exports no spans, so it passes the producer's span on as the parent. With a parent id of
 its own, the receiver's span would hang from one that no tracing system has.
+
+The header ``baggage`` is never stored or sent, because it often holds private data.
 """
 
 from __future__ import annotations

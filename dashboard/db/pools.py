@@ -230,6 +230,8 @@ class FleetConnectionPools:
     Attributes:
         known: the cached list of nodes.
         homes: the node that last accepted each tenant's events. It may be out of date.
+
+    The list of nodes first comes from ``url``, so that database must answer once at the start.
     """
 
     def __init__(

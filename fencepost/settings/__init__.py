@@ -404,7 +404,7 @@ class Settings:
     retry_preset: str = declare_setting(
         read.choice_parser(*RETRY_PRESET_NAMES),
         "The [retry schedule](subscriptions.md#retries): `three-days`, or `standard-webhooks`,"
-        " which also retries every 4xx but 410",
+        " which retries every failing status except 410",
         default=DEFAULT_CONVENTIONS.retry_preset,
     )
     retry_statuses: tuple[int, ...] = declare_setting(

@@ -90,7 +90,7 @@ _WAITING_EVENTS_AND_INCIDENT: Final[Mapping[SubscriptionState, tuple[str, str]]]
     _PAUSED: ("Go on waiting", "Stays open"),
     _OFF: ("Go on waiting", "Ends, but its events still count as missing"),
     _ACTIVE: ("Are sent, unless you discard them", "Goes on until a success"),
-    _REMOVED: ("Are discarded", "Is settled"),
+    _REMOVED: ("Become dead letters", "Is settled"),
 }
 
 

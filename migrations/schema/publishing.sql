@@ -430,7 +430,7 @@ END $$;
 REVOKE ALL ON FUNCTION fencepost_take_in_event(event_type text, content_type text, idempotency_key text, tenant text, subscription uuid, payload bytea, clear_refs jsonb, is_valid_json boolean, is_sealed boolean, new_id uuid, payload_bytes integer, key_id text, mac bytea, at_node text, sealed_refs bytea, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) FROM PUBLIC;
 
 
--- The same for a batch: all or none.
+-- The same for a batch: all or none. It is separate because most of a lone event's cost is starting statements.
 CREATE FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean DEFAULT false, published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[], traceparents text[] DEFAULT NULL::text[]) RETURNS TABLE(place bigint, event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql
     SET search_path TO 'public', 'pg_temp'

@@ -22,6 +22,7 @@ def mac(content=BODY, algorithm="sha256", secret=SECRET):
 
 
 def gitea(it):
+    """Only JSON hooks: in its form mode, Gitea signs the JSON inside the body that it sends."""
     senders = ("Gitea", "Gogs", "GitHub")
     return {
         "X-Gitea-Signature": mac().hex(),

@@ -1,4 +1,8 @@
-"""Retention: deletes old, finished events and everything that belongs to them."""
+"""Retention: deletes old, finished events and everything that belongs to them.
+
+It deletes rows. Dropping daily partitions would write less WAL, but logical replication stops at a
+partition that the subscriber lacks.
+"""
 
 from __future__ import annotations
 
