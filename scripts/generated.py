@@ -10,7 +10,7 @@ import logging
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -69,9 +69,15 @@ def _metrics() -> str:
     return f"{_metric_table('Dashboard', dashboard)}\n\n{_metric_table('Worker', worker)}"
 
 
-def _metric_table(program: str, metrics: Iterable[Metric]) -> str:
+def _source_metrics() -> str:
+    return _metric_table("Dashboard", _from_dashboard()[0], feature="source")
+
+
+def _metric_table(program: str, metrics: Iterable[Metric], feature: str = "") -> str:
     lines = [f"| {program} metric | Meaning |", "|---|---|"]
     for metric in metrics:
+        if tables.feature_of(metric.name) != feature:
+            continue
         name = f"{metric.name}_total" if metric.type == "counter" else metric.name
         if labels := ", ".join(getattr(metric, "_labelnames", ())):
             name += f"{{{labels}}}"
@@ -93,9 +99,14 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
         "codes": tables.codes,
     },
     "docs/reference/events.md": {"alerts": tables.alert_events, "notices": tables.notice_events},
+    "docs/reference/fleet.md": {"alerts": partial(tables.alert_events, "node")},
     "docs/reference/health.md": {"reasons": delivery_tables.reasons},
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
+    "docs/reference/outbox.md": {
+        "alerts": partial(tables.alert_events, "source"),
+        "metrics": _source_metrics,
+    },
     "docs/reference/python.md": {"client": tables.client_methods},
     "docs/reference/settings.md": {"settings": option_tables.settings},
     "docs/reference/subscriptions.md": {

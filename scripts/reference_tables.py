@@ -125,7 +125,7 @@ _CODES: Final = {
     "overloaded": "Too many such requests are in progress",
     "partly_published": "One of [several databases](fleet.md#when-a-node-is-away) failed during a batch. The status is 409 if repeating the batch is unsafe",
     "schema_unknown": "Run `fencepost migrate`, or upgrade this dashboard",
-    "tenant_moving": "The tenant is moving to another node",
+    "tenant_moving": "The tenant is [moving to another database](fleet.md#moving-a-tenant)",
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
 _CODE_IN_SOURCE: Final = re.compile(
@@ -170,10 +170,10 @@ _ALERTS: Final = {
     AlertKind.JOB_FAILING: "A worker's background job has failed three times in a row",
     AlertKind.CLOCK_WRONG: "The clocks of a worker and the database differ by {time}",
     AlertKind.TOKEN_EXPIRING: "An operator's API token that was used in the last week [expires soon](../guides/access.md#create-a-token)",
-    AlertKind.SOURCE_FAILING: "A [source](../guides/relay.md) cannot be read, or its rows cannot be written",
+    AlertKind.SOURCE_FAILING: "A source cannot be read, or its rows cannot be written",
     AlertKind.SOURCE_BEHIND: "A source's lag is {time}, or an hour if it is paused",
     AlertKind.SOURCE_REFUSED: "A source has refused rows that nobody has retried or discarded",
-    AlertKind.NODE_AWAY: "A node of a [fleet](../guides/fleet.md) cannot be reached",
+    AlertKind.NODE_AWAY: "A node cannot be reached",
     AlertKind.NODE_SLOT_LOST: "A node's replication slot is lost or missing",
     AlertKind.NODE_STALE: "A node's copies are a minute old",
     AlertKind.NODE_MOVE_STALLED: "A tenant's move was interrupted, and no worker has ended it",
@@ -182,8 +182,14 @@ _ALERTS: Final = {
 }  # fmt: skip
 
 
-def alert_events() -> str:
-    """Return the alerts with their thresholds."""
+def feature_of(name: str) -> str:
+    """Return the rare feature whose own page explains an alert or a metric, or "" for none."""
+    found = re.match(r"fencepost[._](source|node)[._]", name)
+    return found[1] if found else ""
+
+
+def alert_events(feature: str = "") -> str:
+    """Return a feature's alerts with their thresholds."""
     rows = [
         (
             f"`{kind.event_type}`",
@@ -192,6 +198,7 @@ def alert_events() -> str:
             _time(rule.closes_after),
         )
         for kind, rule in alerts.RULE_BY_ALERT_KIND.items()
+        if feature_of(kind.event_type) == feature
     ]
     return table(("Event", "When", "Opens after", "Closes after"), rows)
 

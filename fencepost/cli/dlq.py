@@ -239,7 +239,7 @@ def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -
 
         _print_bulk_action_json(bulk_replay_json(action))
     elif action.state == "DRAFT":
-        click.echo(f"0 sent{_word_again_unless_backfill(action)}")
+        click.echo(f"0 queued{_word_again_unless_backfill(action)}")
     else:
         remaining_label = "not sent" if action.state == "CANCELLED" else "to go"
         click.echo(

@@ -126,7 +126,7 @@ _ALL_REASONS: Final = (
     _receiver_fault(
         "http_5xx",
         "the endpoint answers with an error",
-        "read its log",
+        "read the receiver's log",
         label="The endpoint answered with an error",
         customer_text="Your server reported an error",
         customer_advice="Look for the error in its log.",
@@ -134,7 +134,7 @@ _ALL_REASONS: Final = (
     _receiver_fault(
         "http_4xx",
         "the endpoint rejects requests",
-        "read its log",
+        "read the receiver's log",
         end=EffectOnDelivery.BY_STATUS,
         label="The endpoint rejected the request",
         customer_text="Your server refused the request",

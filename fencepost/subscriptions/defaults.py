@@ -19,7 +19,7 @@ from fencepost.subscriptions.conventions import (
     DEFAULT_SIGNATURE_HEADER,
     InstallationConventions,
 )
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, SubscriptionOptions
 
 _OPTIONS: Final = {
     name: option
@@ -71,18 +71,25 @@ def fill(
 
 
 def edit_warnings(fields: Mapping[str, Any], saved: SubscriptionOptions) -> list[str]:
-    """Warn if an edit of ``fields`` kept a retry preset that a new subscription would not get.
+    """Warn of what an edit of ``fields`` means for a retry preset that it does not name.
 
-    Dropping it unasked would dead-letter events that have days of retries left.
+    ``ordered`` keeps it: dropping it would dead-letter events that have days of retries left.
     """
-    keeps_preset = saved.retry_preset is not None and "retry_preset" not in fields
-    if not (fields.get("ordered") and keeps_preset):
+    if "retry_preset" in fields:
         return []
-    warning = (
-        f"The retry preset {saved.retry_preset} still applies, so one failing event can hold up"
-        " all later ones for days. Clear the preset to dead-letter such an event sooner."
-    )
-    return [warning]
+    if saved.retry_preset and fields.get("ordered"):
+        warning = (
+            f"The retry preset {saved.retry_preset} still applies, so one failing event can hold up"
+            " all later ones for days. Clear the preset to dead-letter such an event sooner."
+        )
+        return [warning]
+    if not saved.retry_preset and any(map(fields.get, BACKOFF_FIELDS)):
+        warning = (
+            "A subscription with its own attempts or delays has no retry preset. An event is now a"
+            f" dead letter after attempt {saved.max_attempts}."
+        )
+        return [warning]
+    return []
 
 
 def keep_stored(

@@ -203,7 +203,7 @@ def test_discarded_dead_letters_are_kept_but_not_listed(
 def test_replay_and_discard_succeed_when_nothing_matches(fencepost: Commands) -> None:
     done = fencepost.run("dlq", "replay", "--yes")
     assert "0 dead letters match" in done.stderr
-    assert done.stdout == "0 sent again\n"
+    assert done.stdout == "0 queued again\n"
     assert fencepost.run("dlq", "discard", "--yes").stdout == "0 discarded\n"
 
 

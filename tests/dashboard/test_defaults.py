@@ -121,9 +121,22 @@ def test_every_interface_warns_when_an_edit_sets_ordered_and_keeps_the_preset(
         {"ordered": False},
         {"ordered": True, "retry_preset": "three-days"},
         {"ordered": True, "retry_preset": None},
-        {"ordered": True, "max_attempts": 3},
+        {"ordered": True, "retry_preset": None, "max_attempts": 3},
     ],
 )
 def test_an_edit_that_is_unordered_or_chooses_its_retries_has_no_warning(subscriptions_api, fields):
     added = subscriptions_api("POST", name="a", url=URL)
     assert subscriptions_api("PATCH", f"/{added['id']}", **fields)["warnings"] == []
+
+
+@pytest.mark.parametrize(
+    ("fields", "attempts"), [({"backoff_base_seconds": 1}, 5), ({"max_attempts": 30}, 30)]
+)
+def test_an_edit_whose_delays_replace_the_preset_warns_of_its_attempts(
+    subscriptions_api, fields, attempts
+):
+    added = subscriptions_api("POST", name="a", url=URL)
+    edited = subscriptions_api("PATCH", f"/{added['id']}", **fields)
+    (warning,) = edited["warnings"]
+    assert edited["retry_preset"] is None
+    assert warning.endswith(f"after attempt {attempts}.")
