@@ -43,7 +43,7 @@ class Recorder:
         if response.status_code >= HTTPStatus.BAD_REQUEST:
             raise SystemExit(f"{call}: {text}")
         is_json = text and response.is_json and path != "/openapi.json"
-        value = response.json if is_json else text and f"{text[:200]}…"
+        value = response.json if is_json else text and text[:200].rpartition(" ")[0] + " …"
         if keep:
             self.examples[f"{method} {target.partition('?')[0]}"] = {
                 "path": path,

@@ -149,9 +149,8 @@ def check_retry_statuses(conn: Connection[Any], settings: Settings) -> Iterator[
             f" see {', '.join(names[:MAX_NAMES_PER_FINDING])}",
             f"set FENCEPOST_RETRY_STATUSES={','.join(map(str, statuses))} for the dashboard and"
             " for commands. Then give it to one stored subscription, in place of its own statuses,"
-            " with"
-            " `fencepost subscription edit NAME --clear retry-statuses`, or to all that have no"
-            " statuses of their own with `fencepost export"
+            " with `fencepost subscription edit NAME --clear retry-statuses`, or to all that have"
+            " no statuses of their own with `fencepost export"
             r" | sed 's/ retry_statuses: \[]/ retry_statuses: null/' | fencepost apply -f -`",
         )
 
