@@ -329,6 +329,7 @@ def limits() -> str:
             "Lines of `publish --ndjson`, within the size of a batch": publish_command._MAX_NDJSON_LINES,
         },
         "Dashboard": {
+            "Events that the command `search` and the API's search return": deliveries.MAX_SEARCH_HITS,
             "Rows in a CSV export": export.MAX_EXPORT_ROWS,
             "Events searched for a part of a key or type": deliveries.MAX_EVENTS_SEARCHED,
             "Events searched at a time for a type, or under Not sent": event_log.TYPE_FILTER_SCAN_LIMIT,

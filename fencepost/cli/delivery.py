@@ -34,7 +34,7 @@ from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
-from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
+from fencepost.store.history.deliveries import MAX_SEARCH_HITS, get_delivery, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.text import format_count_with_noun, format_duration
 
@@ -63,6 +63,11 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         explanation = None if hits else ops.sources.explain_refused_event(db, text)
         if explanation:
             print_to_stderr(explanation)
+    if len(hits) >= MAX_SEARCH_HITS:
+        print_to_stderr(
+            f"There may be more: search shows up to {MAX_SEARCH_HITS} of each kind."
+            " `fencepost delivery list --search` pages through all matching deliveries."
+        )
     if as_json:
         from fencepost import shapes
         from fencepost.shapes.convert import json_from_attributes

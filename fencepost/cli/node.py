@@ -66,7 +66,7 @@ def node_command() -> None:
 @click.option(
     "--owner-name",
     metavar="NAME",
-    help=f"Names the owner when the first node is added.  [default: {membership.DEFAULT_OWNER_NODE_NAME}]",
+    help=f"Names the owner, the first time.  [default: {membership.DEFAULT_OWNER_NODE_NAME}]",
 )
 @_url_option("--address", help="Where programs reach the node, such as a pooler.")
 @_url_option("--owner-address", help="Where programs reach the owner.")

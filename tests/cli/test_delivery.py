@@ -180,3 +180,11 @@ def test_event_erase_needs_confirmation(fencepost: Commands, records: Records) -
     erased = fencepost.json("event", "erase", event, "--yes", "--reason", "asked to")
     assert erased["erased_at"]
     assert "payload erased" in fencepost.run("event", "show", event).stdout
+
+
+def test_search_says_when_it_may_have_left_events_out(fencepost):
+    line = '{"event_type": "a.b", "payload": {}, "refs": {"user": "1234"}}\n'
+    fencepost.run("publish", "--ndjson", "-", stdin=line * 49)
+    assert fencepost.run("search", "user:1234").stderr == ""
+    fencepost.run("publish", "--ndjson", "-", stdin=line * 2)
+    assert "There may be more" in fencepost.run("search", "user:1234", "--json").stderr
