@@ -181,6 +181,11 @@ def test_tenants_contacts_can_be_set_before_its_first_event(api, commands):
         assert api.get(f"/tenants/{tenant}")["contacts"] == contacts
 
 
+def test_an_edit_without_options_does_not_announce_a_new_tenant(commands):
+    said = commands.run("tenant", "edit", "nobody", status=1)
+    assert "is new" not in said.stderr
+
+
 def test_the_parameters_of_a_batch_apply_to_its_lines(api):
     lines = {}, {"tenant": None}, {"tenant": "a"}
     for each in batch(api, *lines, query="tenant=a&ref=run:7")["events"]:
