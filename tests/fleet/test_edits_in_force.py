@@ -96,10 +96,10 @@ EDITS = [
         {"overlap_seconds": 0},
     ),
     Edit("subscription.revoke_secret", "subscription revoke-secret {tenant}", before="rotated"),
-    announced("tenant.create", "tenant create new-{tenant} --node b", PLACED),
+    announced("tenant.create", "tenant add new-{tenant} --node b", PLACED),
     Edit(
         "tenant.update",
-        "tenant update {tenant} --max-in-flight 1",
+        "tenant edit {tenant} --max-in-flight 1",
         {"max_in_flight": 1},
         applied={"tenants": [{"id": "{tenant}", "max_in_flight": 1}]},
     ),
@@ -108,20 +108,20 @@ EDITS = [
     Edit("tenant.remove", "tenant remove {tenant} --yes", reaches=()),
     access("tenant.portal_link", "tenant link {tenant}"),
     access("tenant.end_sessions", "tenant end-sessions {tenant}", ends_access_of="tenant"),
-    announced("event_type.add", body={"name": "new.{event_type}"}),
+    announced("event_type.add", "event-type add new.{event_type}", {"name": "new.{event_type}"}),
     announced("event_type.import", "event-type import -", TYPE, applied=TYPE),
     announced(
         "event_type.update",
-        "event-type update {event_type} --validation off",
+        "event-type edit {event_type} --validation off",
         {"validation": "off"},
     ),
     announced("event_type.remove", "event-type remove {event_type} --yes"),
-    access("token.create", "token create new-{tenant} --role viewer", VIEWER),
-    access("token.revoke", "token revoke {token_id}", ends_access_of="token_id"),
+    access("token.create", "token add new-{tenant} --role viewer", VIEWER),
+    access("token.revoke", "token remove {token_id}", ends_access_of="token_id"),
     access("user.add", "user add new-{tenant} --role viewer --password-stdin", VIEWER),
     access(
         "user.set_role",
-        "user set-role {tenant} --role viewer",
+        "user edit {tenant} --role viewer",
         {"role": "viewer"},
         ends_access_of="user_id",
     ),
@@ -170,8 +170,8 @@ def test_edits_table_covers_every_editing_route_and_command(shared, new_app):
     commands = {
         f"{group} {name}"
         for group in ("subscription", "tenant", "event-type", "token", "user")
-        for name in cli.get_command(None, group).commands
-        if not NO_EDITS & {name, f"{group} {name}"}
+        for name, command in cli.get_command(None, group).commands.items()
+        if not command.hidden and not NO_EDITS & {name, f"{group} {name}"}
     }
     assert commands == {" ".join(edit.command.split()[:2]) for edit in EDITS if edit.command}
 
