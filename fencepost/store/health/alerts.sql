@@ -12,11 +12,10 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ou
 -- name: check_dlq_growing
 -- Count the recent dead letters that have not been replayed or discarded, and can still be sent.
 -- The note is 'or more' if the count reached its limit.
-SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
+SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts AND s.removed_at IS NULL)::float8 AS value,
        CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
-  FROM (SELECT d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)}
-               AND NOT EXISTS (SELECT FROM webhook_subscriptions s
-                                WHERE s.id = d.subscription_id AND s.removed_at IS NOT NULL)
+  FROM (SELECT d.subscription_id,
+               d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)}
                -- Usually no event is erased, so checking that first saves the lookups.
                AND (SELECT true FROM webhook_events e
                      WHERE (SELECT true FROM webhook_events WHERE erased_at IS NOT NULL LIMIT 1)
@@ -25,7 +24,8 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
          WHERE d.dead_at >= fencepost_now() - %(death_window)s
          ORDER BY d.dead_at DESC
          LIMIT %(maximum)s) d
-HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
+  LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
+HAVING count(*) FILTER (WHERE d.counts AND s.removed_at IS NULL) >= %(least)s
 
 -- name: subscriptions_with_local_errors
 -- The subscriptions whose requests fail inside the worker. They raise deliveries.blocked, so other rules skip them.
