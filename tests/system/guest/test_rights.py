@@ -120,7 +120,7 @@ def test_an_owner_who_cannot_create_roles_is_told_the_choices(guest, start_serve
     run(admin, "CREATE ROLE shop LOGIN; ALTER DATABASE fencepost OWNER TO shop")
     url = as_login(admin, "shop")
     refusal = guest.command(url, "migrate", status=1).stderr
-    assert "publish over HTTP" in refusal
+    assert "add --without-roles" in refusal
     run(admin, refusal.partition("first: ")[2])
     guest.move_in(url)
     with guest.serving(url):
