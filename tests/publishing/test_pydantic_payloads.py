@@ -78,7 +78,7 @@ class Secrets(TypedDict):
     ("annotation", "value"),
     [
         (Annotated[str, PlainSerializer(last_digits)], CARD),
-        (Annotated[str, PlainSerializer("{:.4}".format)], CARD),
+        (Annotated[str, PlainSerializer("*".join)], CARD),  # a built-in, of no module
         (Secrets, {"card": CARD}),
     ],
 )
