@@ -12,6 +12,7 @@ _ACCOUNT: Final = "tests/dashboard/test_missing_events.py"
 _CASES: Final = "tests/worker/sending/test_known_failures.py"
 _CRASHES: Final = "tests/system/chaos/test_crashes.py"
 _CRASH_COSTS: Final = "tests/worker/leases/test_crash_costs.py"
+_INCIDENT_RULES: Final = "tests/health/test_incident_rules.py"
 _REQUEUE: Final = "tests/deliveries/bulk/test_requeue.py"
 _TEST_EVENTS: Final = "tests/worker/sending/test_test_events.py"
 _WORKER: Final = "tests/worker/test_worker.py"
@@ -307,7 +308,7 @@ FAULTS: Final = [
         "fencepost/health/incidents.py",
         "FILTER_OR_TRANSFORM_ERRORS and has_expression:",
         "FILTER_OR_TRANSFORM_ERRORS:",
-        ("tests/health/test_incident_rules.py", HISTORIES),
+        (_INCIDENT_RULES, HISTORIES),
     ),
     Fault(
         "an incident's button lifts any pause",
@@ -428,7 +429,7 @@ FAULTS: Final = [
         "fencepost/health/incidents.py",
         "self.is_of_own_events or not self._has_failed_since_resume",
         "self.is_of_own_events",
-        (_ACCOUNT, HISTORIES),
+        (_INCIDENT_RULES,),
     ),
     Fault(
         "a customer who was told of a pause never hears that the endpoint goes on failing",
