@@ -118,9 +118,12 @@ def test_three_clicks_show_request_and_response_and_copy_them_as_curl(overview, 
 
 
 def test_three_clicks_compare_two_attempts_and_a_refresh_keeps_them(opened):
+    answers = opened.get_by_test_id("answer")
     for number in (1, 2):
         opened.get_by_text(f"Attempt {number}", exact=True).click()
-    answers = opened.get_by_test_id("answer")
+        # An answer loads once it is in view, and the first pushes the second below the fold.
+        opened.locator(f"#attempt-{number} .opened").scroll_into_view_if_needed()
+        expect(answers).to_have_count(number)
     expect(answers).to_contain_text(["back in ten minutes", "thank you"])
     with opened.page.expect_response("**/panel*"):
         opened.get_by_test_id("panel").dispatch_event("retry")

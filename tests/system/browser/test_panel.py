@@ -120,9 +120,9 @@ def test_typed_time_range_is_applied_only_if_valid(page):
 @pytest.mark.check(14)
 def test_panel_and_menus_have_no_axe_violations(page, ids):
     page.locator(f"#row-{ids[0]} [data-main]").click()
-    for part in ("#attempt-1", "#trail"):
-        page.locator(f"{part} summary").first.click()
+    page.locator("#attempt-1 summary").first.click()
     expect(page.get_by_test_id("answer")).to_be_visible()
+    page.locator("#trail summary").click()
     found = violations(page)
     page.emulate_media(color_scheme="dark")
     for name in ("Subscription", "Filter", "Created", "Account"):
