@@ -431,7 +431,6 @@ class FilterParameter:
         needs_scan: no index serves the filter, so a list scans a limited number of rows per page.
         is_for_dlq: the filter is useful in a list of only dead letters.
         since: the schema revision that workers need in order to run a bulk action with this filter.
-        new_values: the only values that need ``since``, if the filter itself is older.
     """
 
     name: str
@@ -446,7 +445,6 @@ class FilterParameter:
     is_for_dlq: bool = True
     is_in_portal: bool = False
     since: str | None = None
-    new_values: tuple[str, ...] = ()
 
     @property
     def filter_field_name(self) -> str:
@@ -646,8 +644,6 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "a figure that counted it between from and to, such as delivered or in_flight",
             needs_scan=True,
             is_for_dlq=False,
-            since="0130",
-            new_values=("retried", "expired", BACKLOG_STATISTIC_NAME),
         ),
     )
 }

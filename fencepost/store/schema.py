@@ -387,7 +387,7 @@ def _check_no_outdated_workers(conn: Connection[Any]) -> None:
     if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
         worker_list = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
         raise SchemaError(
-            f"Workers older than 0.6.0 cannot run on the new schema: {worker_list}. Stop them, and"
+            f"Workers older than 0.7.0 cannot run on the new schema: {worker_list}. Stop them, and"
             " run `fencepost migrate` again. One that was killed counts for a minute."
         )
 

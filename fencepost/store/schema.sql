@@ -34,9 +34,9 @@ SELECT to_regclass('fencepost_schema_version') IS NULL AND {our_table('fencepost
 SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)
 
 -- name: list_unsupported_workers
--- Running workers older than 0.6.0.
+-- Running workers older than 0.7.0.
 SELECT worker_id, version FROM webhook_workers w
- WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.', '0.4.', '0.5.') AND {may_worker_be_alive}
+ WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.', '0.4.', '0.5.', '0.6.') AND {may_worker_be_alive}
  ORDER BY worker_id
 
 -- name: list_replication_subscribers

@@ -64,7 +64,6 @@ CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree 
 CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
 CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
-CREATE TRIGGER webhook_incidents_untold_end BEFORE INSERT OR UPDATE ON webhook_incidents FOR EACH ROW WHEN (((new.closed_at IS NOT NULL) AND (new.told_at IS NULL))) EXECUTE FUNCTION webhook_skip_untold_end();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
 GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, before_streak, down_since, probed_at, probe_id, probes, rests_since, rests_until, edited_at, excused_at)
@@ -534,18 +533,6 @@ ALTER TABLE ONLY webhook_dead_letter_mail
 GRANT SELECT,INSERT ON TABLE webhook_dead_letter_mail TO fencepost_worker;
 GRANT UPDATE (checked_until, mailed_at)
     ON TABLE webhook_dead_letter_mail TO fencepost_worker;
-
-
--- Keeps workers of 0.6.0 from mailing the end of an incident that nobody was told of.
-CREATE FUNCTION webhook_skip_untold_end() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    NEW.is_end_told := true;
-    RETURN NEW;
-END $$;
-REVOKE ALL ON FUNCTION webhook_skip_untold_end() FROM PUBLIC;
 
 
 -- The pauses and certificates that customers have been told of, so that each is told once.

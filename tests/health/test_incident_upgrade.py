@@ -228,35 +228,36 @@ def test_notices_not_yet_mailed_by_0_4_0_are_queued(
         assert message.items[0]["text"] == "It began at 2030-01-02 03:04 UTC."
 
 
-def test_dead_letters_of_0_6_0_are_mailed_once_if_they_died_after_the_upgrade(
+def test_an_upgrade_from_0_6_0_mails_only_the_dead_letters_that_come_after_it(
     old_db, empty_db_url, environ, keyring, endpoint_keyring, tmp_path
 ):
     def publish(count):
         for _ in range(count):
             old_db.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
 
-    def run_old_worker_until(rows):
-        with Program(old, tmp_path / "old.log", name="old") as worker:
+    def run_worker_until(release, rows):
+        with Program(release, tmp_path / "worker.log", name="w") as worker:
             eventually(lambda: old_db.execute(f"SELECT FROM {rows}").rowcount)
             worker.send(signal.SIGTERM)
             assert worker.wait() == 0
 
     smtp = {"smtp_url": f"smtp://127.0.0.1:{free_port()}", "mail_from": "hooks@shop.test"}
-    old = of_release("0.6.0", environ(empty_db_url, tenant_allow_networks="127.0.0.0/8", **smtp))
+    today = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8", **smtp)
+    old = of_release("0.6.0", today)
     migrate_as(old, tmp_path / "migrate.log")
     statuses = iter([404] * 11)
     with Receiver(lambda *_: Answer(next(statuses, 200))) as receiver:
         subscribe(old_db, endpoint_keyring, receiver.url, tenant="acme", name="erp")
         old_db.execute("UPDATE webhook_tenants SET contacts = '{ops@acme.test}'")
         publish(1)
-        run_old_worker_until("webhook_deliveries WHERE dead_at IS NOT NULL")
+        run_worker_until(old, "webhook_deliveries WHERE dead_at IS NOT NULL")
         migrate(empty_db_url)
         publish(10)
-        run_old_worker_until("webhook_deliveries HAVING count(dead_at) = 11")
+        run_worker_until(today, "webhook_deliveries HAVING count(dead_at) = 11")
         publish(1)
-        run_old_worker_until("webhook_deliveries WHERE current_state = 'DELIVERED'")
+        run_worker_until(today, "webhook_deliveries WHERE current_state = 'DELIVERED'")
     pass_time(old_db, 3600)
-    run_old_worker_until("webhook_incidents WHERE is_end_told")
+    run_worker_until(today, "webhook_incidents WHERE is_end_told")
     with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
         send_notices(link, Producer(keyring), incidents=tracker(link), operators=())
     messages = mail.list_unsent_messages(old_db, 10)

@@ -154,7 +154,6 @@ _TENANTS: Final = (
 _CONDITIONS: Final = ("tests/migrations/test_trigger_conditions.py",)
 _TESTS_BY_TRIGGER: Final = {
     "webhook_discards_rule": _CONDITIONS,
-    "webhook_incidents_untold_end": ("tests/health/test_mail.py",),
     "webhook_subscriptions_was_off": _CONDITIONS,
     "webhook_event_types_access": ("tests/dashboard/test_missing_events.py",),
     "webhook_tenants_features": ("tests/dashboard/test_missing_events.py",),

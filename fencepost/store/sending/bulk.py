@@ -181,10 +181,9 @@ def draft_action(
 
 
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
-    for name, values in scope.to_params().items():
-        each = FILTER_PARAMETERS[name]
-        is_new = not each.new_values or values[0] in each.new_values
-        if each.since and is_new and _is_any_worker_older(conn, each.since):
+    for name in scope.to_params():
+        revision = FILTER_PARAMETERS[name].since
+        if revision and _is_any_worker_older(conn, revision):
             raise ConflictError(
                 f"A worker that is still running does not know the filter {name}."
                 " Select by subscription and time until all workers are upgraded."

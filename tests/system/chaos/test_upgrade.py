@@ -186,7 +186,7 @@ def test_older_workers_block_the_migration_but_older_producers_keep_working(
     assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(published)
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.4.0", "0.5.0", PREVIOUS])
+@pytest.mark.parametrize("release", ["0.2.0", "0.4.0", "0.5.0", "0.6.0", PREVIOUS])
 def test_old_releases_unfinished_work_completes_after_upgrade(  # noqa: PLR0915 - one story
     release, server, fresh_database, environ, tmp_path
 ):

@@ -7,15 +7,12 @@ import psycopg
 import pytest
 
 from fencepost.cli.session import Session
-from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.errors import ConflictError
 from fencepost.operations import subscriptions
 from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
-from fencepost.store.sending.replays import draft_replay
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.worker.prepare import DeliveryPreparer
 from support.commands import Commands
@@ -108,19 +105,6 @@ def test_a_subscription_needs_the_revision_of_its_newest_option(
     assert needs(records) == head_revision()
     edit(sub, max_in_flight=None, deadline_seconds=None)
     assert needs(records) is None
-
-
-def test_bulk_action_on_a_new_figure_waits_until_all_workers_know_it(records):
-    def draft(figure):
-        with records.conn.transaction():
-            draft_replay(records.conn, DeliveryFilter(counted=figure), actor="test")
-
-    records.beat()
-    draft("retried")
-    records.conn.execute("UPDATE webhook_workers SET revision = '0125'")
-    draft("failed")
-    with pytest.raises(ConflictError, match="does not know the filter counted"):
-        draft("retried")
 
 
 def test_parts_of_an_oauth2_client_can_be_cleared(records, edit, environ, db_url):
