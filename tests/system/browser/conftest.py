@@ -21,8 +21,9 @@ from support.live_site import LiveSite
 from support.make_site import make_site
 from support.programs import Program, wait_for_workers
 from support.receiver import Receiver, in_turn
+from support.two_installations import busy, ordinary
 
-__all__ = ["make_site"]  # a fixture
+__all__ = ["busy", "make_site", "ordinary"]  # fixtures
 
 _CHECK = "check"
 

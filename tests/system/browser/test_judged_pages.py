@@ -1,0 +1,145 @@
+"""The judge walks the dashboard and the portal, of an ordinary installation and of a busy one."""
+
+from __future__ import annotations
+
+import pytest
+
+from support import page_judge as judge
+from support.browser import choose
+from support.dashboard import portal_link
+from support.ordinary import OLD_ORDER
+from support.transitions import make_failing, roll
+from support.waiting import LIMIT
+
+pytestmark = pytest.mark.slow
+
+SCOPED = ("/overview", "/deliveries", "/dlq", "/incidents", "/overview/waiting")
+DEAD = "dead_at IS NOT NULL AND discarded_at IS NULL"
+
+
+@pytest.fixture(params=["ordinary", "busy"])
+def installation(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def page(new_page, installation):
+    return new_page(at=installation.site)
+
+
+@pytest.fixture
+def as_customer(new_page):
+    """Return a page of a tenant's portal, and the path at which that portal begins."""
+
+    def log_in(site, tenant):
+        page = new_page(None, at=site)
+        page.goto(portal_link(site.records, tenant))
+        page.get_by_role("button", name="Continue").click()
+        page.wait_for_url("**/subscriptions")
+        base = page.url.removesuffix("/subscriptions")
+        # Streams of pages just left may still fill the tenant's share.
+        for refusal in (f"status 429: {base}/live", "a status of 429"):
+            page.allow(refusal)
+        return page, base
+
+    return log_in
+
+
+def count(installation, condition="true"):
+    return installation.site.records.value(
+        f"SELECT count(*) FROM webhook_deliveries WHERE {condition}"
+    )
+
+
+def test_a_count_equals_its_rows_and_one_word_means_one_thing(installation, page, as_customer):
+    paths = [*SCOPED, "/overview?from=-7d", "/dlq?group=type", "/dlq?from=-1h", "/subscriptions"]
+    found = []
+    for tenant in installation.troubled:
+        paths += [f"/tenants/{tenant}", f"/overview?tenant={tenant}&from=-7d"]
+        customer, portal = as_customer(installation.site, tenant)
+        found += judge.judge_counts(customer, f"{portal}/subscriptions")
+        for sub, _ in installation.subscriptions_of(tenant):
+            paths += [f"/subscriptions/{sub}", *(f"{path}?sub={sub}" for path in SCOPED[:3])]
+            found += judge.judge_counts(customer, f"{portal}/subscriptions/{sub}")
+    for path in paths:
+        found += judge.judge_counts(page, path)
+    assert not found, "\n".join(found)
+
+
+def test_the_replay_dialog_accounts_for_all_that_a_receiver_lacks(ordinary, new_page, as_customer):
+    week, operator, found = ordinary.week, new_page(at=ordinary.site), []
+    for endpoint in (week.rejecting, week.down, week.paused):
+        customer, portal = as_customer(ordinary.site, endpoint.tenant)
+        for page, base in ((operator, ""), (customer, portal)):
+            path = f"{base}/subscriptions/{endpoint.id}"
+            found += judge.judge_replay_dialog(page, path, week.lacks(endpoint))
+    assert not found, "\n".join(found)
+
+
+def test_nothing_is_hidden_by_a_choice_that_the_person_did_not_make(installation, page):
+    tenant = installation.troubled[0]
+    in_all = count(installation, DEAD)
+    of_tenant = count(installation, f"{DEAD} AND tenant = '{tenant}'")
+    found = []
+    for start in ("/overview", "/deliveries"):
+        page.goto(start)
+        choose(page, "Tenant", tenant)
+        page.wait_for_url(f"**tenant={tenant}*")
+        found += judge.judge_dead_letters(page, of_tenant, f"choosing a tenant on {start}")
+    page.goto("/overview?from=-7d")
+    page.locator("#durations .hits a").last.click()
+    page.wait_for_url("**/deliveries?*")
+    found += judge.judge_dead_letters(page, in_all, "clicking a chart's point")
+    for detail in ("subscriptions", "deliveries"):
+        page.goto(f"/deliveries?tenant={tenant}")
+        page.goto(page.locator(f"#rows a[href^='/{detail}/']").first.get_attribute("href"))
+        found += judge.judge_dead_letters(page, of_tenant, f"visiting one of the {detail}")
+    for view in ("", "&group=type", "&group=none"):
+        found += judge.judge_left_out(page, f"/dlq?from=-1h{view}", in_all)
+    if (listed := judge.open_list(page, "/deliveries").count) != count(installation):
+        found.append(f"Deliveries lists {listed} of {count(installation)}")
+    assert not found, "\n".join(found)
+
+
+def test_a_quiet_installation_hides_no_old_order_and_no_slow_delivery(ordinary, new_page):
+    page = new_page(at=ordinary.site)
+    found = list(judge.judge_slowest(page, "/overview?from=-7d"))
+    page.goto("/deliveries")
+    with page.expect_response(lambda answer: f"q={OLD_ORDER}" in answer.url):
+        page.locator("#q").fill(OLD_ORDER)
+    page.wait_for_url(f"**q={OLD_ORDER}*")
+    if not page.locator("#rows tr").count():
+        found.append("An order of 27 hours ago is not found")
+    assert not found, "\n".join(found)
+
+
+def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_customer):
+    """It is the last test, since it changes the installation."""
+    site, tenant = installation.site, installation.troubled[-1]
+    records = site.records
+    sub = records.subscription("watched", tenant=tenant).id
+    records.send(records.deliveries(sub)[0], 200)
+    roll(records.conn)
+    of_sub = [f"{path}?sub={sub}&from=-1d" for path in SCOPED[:4]]
+    others = ("/replays", "/tenants", "/holds", "/audit", "/event-types", "/workers")
+    details = (f"/subscriptions/{sub}?from=-1d", f"/tenants/{tenant}?from=-1d")
+    pages = []
+    for path in ("/overview?from=-7d", *SCOPED[1:], "/subscriptions", *of_sub, *others, *details):
+        pages.append((new_page(at=site), path, None))
+    for path in ("/subscriptions", "/events", "/incidents", "/replays", f"/subscriptions/{sub}"):
+        customer, portal = as_customer(site, tenant)
+        pages.append((customer, portal + path, customer.context.new_page()))
+    for page, path, _ in pages:
+        page.goto(path)
+    fresh = new_page(at=site)
+
+    records.dead(sub, 2)
+    make_failing(records, sub)
+    records.value("SELECT webhook_publish('a.b', '{}', tenant => 'newcomer')")
+    roll(records.conn)
+
+    found = []
+    for page, _, own_fresh in pages:
+        if judge.says_live(page):
+            found += judge.judge_liveness(page, own_fresh or fresh, 3 if found else LIMIT)
+    assert not found, "\n".join(found)
