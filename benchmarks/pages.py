@@ -164,6 +164,7 @@ _REGION: Final = re.compile(r'hx-get="(/_f/[^"]+)"')
 _PERCENTILE: Final = re.compile(
     r'data-label="(p99|max)"><a href="([^"]+counted=(total|in_flight))"'
 )
+_RETRIES: Final = re.compile(r'<a href="([^"]+counted=retried[^"]*)">\s*(All|<b>)')
 _NEXT: Final = re.compile(r'rel="next" href="([^"]+)"')
 
 Headers = Mapping[str, Mapping[str, str]]  # by path prefix
@@ -285,6 +286,9 @@ def regions_of(app: Flask, page: str, body: str, what: str) -> Iterator[Address]
     if page == "/overview" and "against" not in what:
         for name, url, segment in _PERCENTILE.findall(body):
             yield Address("/deliveries", f"{name} of {segment}, {what}", [html.unescape(url)])
+        for url, _ in _RETRIES.findall(body):
+            kind = "a cause" if "failed_with" in url else "one" if "sub=" in url else "all"
+            yield Address("/deliveries", f"retries of {kind}, {what}", [html.unescape(url)])
     for url in _NEXT.findall(body)[:1]:
         yield Address(page, ", ".join(filter(None, (what, "next page"))), [html.unescape(url)])
 
@@ -366,6 +370,8 @@ def _filters(samples: Samples) -> Iterator[tuple[str, Query]]:
     )
     yield from ((f"code {code}", {"code": code}) for code in ("404", "503", "5xx", "299", "none"))
     yield from ((f"err {err}", {"err": err}) for err in ("timeout", "http_4xx", "invalid_url"))
+    yield from ((f"failed with {each}", {"failed_with": each}) for each in ("503", "418", "dns"))
+    yield "paused", {"phase": "waiting", "paused": "1"}
     yield "type", {"type": "invoice.*"}
     yield "type of a small one", {"type": "*.c7777"}
     yield "no such type", {"type": "nothing.like.this"}

@@ -25,7 +25,6 @@ from fencepost.dashboard.db.database import translating_db_errors, unwrap_psycop
 from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
 from fencepost.dashboard.db.pools import DatabaseOutageError, FleetConnectionPools
 from fencepost.errors import FencepostError
-from fencepost.store.access.logins import filter_valid_token_hashes
 from fencepost.store.deadlines import run_in_thread
 from fencepost.store.each_node import merge_node_mappings
 from fencepost.store.fleet import Node
@@ -35,6 +34,9 @@ from fencepost.store.history.changes import TrailPollResult
 log = logging.getLogger(__name__)
 
 _POLL_FAILURE_BACKOFF_SECONDS: Final = 5.0
+_QUIET_EXTRA_INTERVALS: Final = 1.5  # after a poll that found nothing, the next is so much later
+TICK_SIGNAL: Final = "tick"
+"""Something may have changed that is not in the trail."""
 # A poll of the fleet waits this long for each node. A later poll collects a slower node's result.
 _NODE_POLL_TIMEOUT_SECONDS: Final = 0.2
 DELIVERY_TOPIC_PREFIX: Final = "delivery:"
@@ -132,6 +134,8 @@ class PollResult:
     changed: frozenset[UUID] = frozenset()
     over: frozenset[bytes] = frozenset()  # hashes of the sessions and tokens that have ended
     has_gap: bool = False  # a node went down or came back, so every page must reload its data
+    # The tenants whose figures, incidents or settings may have changed. None stands for all.
+    ticked: frozenset[str | None] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +148,7 @@ class SseSignalBatch:
 
 
 class StreamHub:
-    """Polls every ``interval`` seconds while any stream is open, for up to ``limit`` streams."""
+    """Polls while any stream is open: every ``interval`` seconds, or less often in quiet times."""
 
     def __init__(
         self, source: DatabaseChangePoller | FleetPoller, *, limit: int = 40, interval: float = 0.5
@@ -156,6 +160,7 @@ class StreamHub:
         self._changed = threading.Condition()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
+        self._is_quiet = False
         self._clock: tuple[datetime, float] | None = None
 
     def open_stream(
@@ -221,7 +226,7 @@ class StreamHub:
         return len(self._streams)
 
     def request_stop(self) -> None:
-        """End all streams, within one interval."""
+        """End all streams, by the time of the next poll."""
         self._stopping.set()
 
     def stop_and_wait(self) -> None:
@@ -242,14 +247,21 @@ class StreamHub:
                     continue
                 had_streams = True
                 viewers = tuple(self._streams)
-            has_succeeded = self._poll_and_signal(viewers)
-            delay = self._interval if has_succeeded else _POLL_FAILURE_BACKOFF_SECONDS
-            self._stopping.wait(delay)
+            self._stopping.wait(self._poll_and_signal(viewers))
+            self._linger_while_quiet(viewers)
         with self._changed:
             self._changed.notify_all()
 
-    def _poll_and_signal(self, viewers: tuple[SseSubscriber, ...]) -> bool:
-        """Poll once and queue each viewer's signals. Return False if the poll failed."""
+    def _linger_while_quiet(self, polled: tuple[SseSubscriber, ...]) -> None:
+        """Put off the next poll if the last one found nothing, unless a stream opens."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: not (self._is_quiet and self._streams.issubset(polled)),
+                timeout=self._interval * _QUIET_EXTRA_INTERVALS,
+            )
+
+    def _poll_and_signal(self, viewers: tuple[SseSubscriber, ...]) -> float:
+        """Poll once and queue each viewer's signals. Return the seconds until the next poll."""
         try:
             poll = self._poller.poll_changes(poll_targets_of_streams(viewers))
         except Exception as error:  # if the polling thread died, no page would update again
@@ -261,7 +273,7 @@ class StreamHub:
                 for viewer in viewers:
                     viewer.is_new = True
                     viewer.mark = None
-            return False
+            return _POLL_FAILURE_BACKOFF_SECONDS
         if poll.now is not None:
             self._clock = (poll.now, time.monotonic())
         with self._changed:
@@ -271,7 +283,8 @@ class StreamHub:
                 viewer.mark = poll.mark
                 viewer.is_over |= viewer.session in poll.over
             self._changed.notify_all()
-        return True
+        self._is_quiet = not (poll.trail.moved or poll.changed)
+        return self._interval
 
 
 class DatabaseChangePoller:
@@ -285,22 +298,23 @@ class DatabaseChangePoller:
         """Forget the previous poll, so that the next poll starts afresh from the current state."""
         self._last_changes: TrailPollResult | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
+        # For each tenant, the transaction id below which workers have yet to count its rows.
+        self._uncounted: dict[str | None, int] = {}
 
     def poll_changes(self, query: PollTargets) -> PollResult:
         """Return the changes since the last poll, or raise ``DatabaseUnavailableError``."""
         with translating_db_errors(), self._engine.connect() as conn:
+            conn.execution_options(isolation_level="AUTOCOMMIT")
+            driver = unwrap_psycopg_connection(conn)
             new_changes = changes.poll_trail(
-                unwrap_psycopg_connection(conn), self._last_changes, by_tenant=query.by_tenant
+                driver, self._last_changes, by_tenant=query.by_tenant, sessions=query.sessions
             )
             # Read what reconnecting streams missed after reading the new changes, so that no change
             # can fall between the two reads.
-            resumed = _read_changes_for_reconnects(unwrap_psycopg_connection(conn), query)
+            resumed = _read_changes_for_reconnects(driver, query)
             deliveries = _read_watched_deliveries(conn, query.deliveries)
             replays = _read_watched_replays(conn, query.replays)
-            ended_sessions = query.sessions
-            if query.sessions:
-                valid = filter_valid_token_hashes(unwrap_psycopg_connection(conn), query.sessions)
-                ended_sessions = query.sessions - valid
+        ticked = self._follow_workers(new_changes)
         state = {id_: state for id_, (state, _) in (deliveries | replays).items()}
         changed = {id_ for id_ in state if state[id_] != self._watched.get(id_)}
         self._last_changes = new_changes
@@ -312,8 +326,22 @@ class DatabaseChangePoller:
             resumed=resumed,
             watched={id_: data for id_, (_, data) in (deliveries | replays).items()},
             changed=frozenset(changed),
-            over=ended_sessions,
+            over=query.sessions.difference(new_changes.valid_sessions),
+            ticked=ticked,
         )
+
+    def _follow_workers(self, poll: TrailPollResult) -> frozenset[str | None]:
+        """Return whose figures and incidents have caught up with the trail, or who has news."""
+        last = self._last_changes
+        is_behind_from_the_start = last is None and poll.counted_upto < poll.upto
+        if poll.has_changes or is_behind_from_the_start:
+            self._uncounted |= dict.fromkeys([None, *poll.tenants], poll.upto)
+        ticked = {tenant for tenant, upto in self._uncounted.items() if upto <= poll.counted_upto}
+        for tenant in ticked:
+            del self._uncounted[tenant]
+        if last and last.news != poll.news:
+            ticked.add(None)
+        return frozenset(ticked)
 
 
 class _NodeChangePoller:
@@ -399,6 +427,7 @@ class FleetPoller:
             changed=frozenset(id_ for poll in polls for id_ in poll.changed),
             over=frozenset(session for poll in polls for session in poll.over),
             has_gap=self.last_poll_ok_by_node != before,
+            ticked=frozenset(tenant for poll in polls for tenant in poll.ticked),
         )
 
     def _poll_nodes(self, query: PollTargets) -> list[PollResult]:
@@ -511,6 +540,8 @@ def signals_for_stream(poll: PollResult, viewer: SseSubscriber) -> dict[str, Map
     events: dict[str, Mapping[str, Any]] = {"resync": {}} if poll.has_gap else {}
     if trail.moved and "overview" in viewer.topics:
         events["overview"] = {}
+    if viewer.tenant in poll.ticked:
+        events[TICK_SIGNAL] = {}
     if trail.queue_changed and "dlq" in viewer.topics:
         events["dlq"] = {"delta": trail.died}
     for name, prefix in (("delivery", DELIVERY_TOPIC_PREFIX), ("replay", REPLAY_TOPIC_PREFIX)):

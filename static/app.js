@@ -188,7 +188,7 @@
     let text = source.value ?? source.textContent;
     const open = source.id === "pinned" && byId("panel")?.dataset.open;
     if (open) text += `${text.includes("?") ? "&" : "?"}open=${open}`;
-    if (!(await write(source.id === "secret" ? text : text.trim()))) return;
+    if (!(await write(source.matches("pre, #secret") ? text : text.trim()))) return;
     const label = button.textContent;
     button.textContent = "Copied";
     announce("Copied");
@@ -206,6 +206,11 @@
       const focused = document.activeElement;
       (focused.closest("dialog") ?? document.body).append(box);
       box.select();
+      // The box itself would turn CRLF into LF.
+      box.oncopy = (event) => {
+        event.clipboardData.setData("text/plain", text);
+        event.preventDefault();
+      };
       const done = document.execCommand("copy");
       box.remove();
       focused.focus();

@@ -9,6 +9,23 @@ document.addEventListener("htmx:after:swap", () => {
   button?.click();
 });
 
+/* An attempt that a person opens comes into view, and does not repeat a request that is shown. */
+(() => {
+  let opening;
+  const show = () => opening?.open && opening.scrollIntoView({ block: "nearest" });
+  document.addEventListener("click", ({ target }) => {
+    opening = target.closest(".wf summary.wf-row")?.parentElement;
+    setTimeout(show);
+  });
+  document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
+    if (!opening || ctx.sourceElement?.parentElement !== opening) return;
+    const shown = document.querySelectorAll(".wf li > [open] .request[open]");
+    if (shown.length > 1) opening.querySelector(".request").open = false;
+    show();
+    opening = null;
+  });
+})();
+
 /* Grows a waterfall's open bars, and refreshes it when they reach the end of the axis. */
 document.addEventListener("webhooks:tick", ({ detail: now }) => {
   for (const bar of document.querySelectorAll("[data-grows]")) {

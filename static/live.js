@@ -18,6 +18,7 @@
   let source = null;
   let opened = ""; // the current stream's topics
   let last = ""; // id of the newest event: a new EventSource does not remember it
+  let digest = document.querySelector("[data-digest]")?.dataset.digest; // as of the last tick
   let failures = 0;
   let isLeaving = false;
   let wasSilent = false; // then an open stream proves nothing until an event arrives
@@ -86,11 +87,24 @@
     });
     source.addEventListener("error", () => lost(!isOpen()));
     source.addEventListener("hb", (event) => heard(event, (data) => fire("hb", data)));
+    source.addEventListener("tick", (event) => heard(event, tick));
     source.addEventListener("bye", () => open());
     for (const name of SIGNALS) {
       source.addEventListener(name, (event) => heard(event, (data) => fire(name, data)));
     }
     listen();
+  }
+
+  /* Something may have changed. A region with a digest looks first, and spares the others if not. */
+  async function tick() {
+    const scout = document.querySelector("[data-digest]");
+    if (scout) {
+      const url = scout.getAttribute("hx-get");
+      await htmx.ajax("GET", url, { source: scout, target: scout, swap: "outerMorph" });
+      if (scout.dataset.digest === digest) return;
+      digest = scout.dataset.digest;
+    }
+    fire("tick");
   }
 
   /* Refresh everything after a gap in updates. */

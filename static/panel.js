@@ -30,7 +30,8 @@
     const tab = has("#trail[open]") ? "audit" : has(".wf li > [open]") ? "payload" : "";
     remember(id);
     panel.focus({ preventScroll: true });
-    const url = `${document.documentElement.dataset.prefix ?? ""}/_f/deliveries/${id}/panel?tab=${tab}`;
+    const scope = document.querySelector("[data-scoped]").search.replace("?", "&");
+    const url = `${document.documentElement.dataset.prefix ?? ""}/_f/deliveries/${id}/panel?tab=${tab}${scope}`;
     htmx.ajax("GET", url, { source: panel, target: panel, swap: "innerHTML" });
   }
 

@@ -1,21 +1,17 @@
-/* Filtering replaces only the results, so the links around them follow the address bar.
-   This matches dashboard/ui/scope.py. */
+/* Filtering replaces only the results, so the links around them follow the response's scope. */
 "use strict";
 
 document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
-  if (ctx.target?.id !== "results") return;
-  const others = new URLSearchParams(location.search);
-  const scope = new URLSearchParams();
-  for (const name of ["tenant", "sub", "from", "to"]) {
-    const values = others.getAll(name);
-    if (values.length === 1 && values[0]) scope.set(name, values[0]);
-    others.delete(name);
-  }
-  for (const name of ["after", "before"]) others.delete(name);
+  const scope = ctx.response?.headers.get("X-Scope");
+  if (typeof scope !== "string") return;
   for (const link of document.querySelectorAll("[data-scoped]")) link.search = scope;
+  const count = document.getElementById("nav-dlq");
+  const url = `${count.getAttribute("hx-get").split("?")[0]}?${scope}`;
+  count.setAttribute("hx-get", url);
+  htmx.ajax("GET", url, { source: count, target: count, swap: "outerMorph" });
   const clear = document.getElementById("clear-scope");
-  clear.search = others;
-  clear.hidden = !String(scope);
+  if (clear)
+    Object.assign(clear, { href: ctx.response.headers.get("X-Without-Scope"), hidden: !scope });
   const download = document.getElementById("export");
   if (download) download.search = location.search;
 });

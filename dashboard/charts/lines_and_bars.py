@@ -253,7 +253,7 @@ def _format_labelled_values(
     phrases = [f"{name} {write(value)}" for name, value in labelled_values if value is not None]
     if count is None:
         return ", ".join(phrases) or "no data"
-    return ", ".join([*phrases, f"n {count:,}"]) if count else "no data"
+    return ", ".join([*phrases, f"of {count:,}"]) if count else "no data"
 
 
 def format_step_time_range(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:

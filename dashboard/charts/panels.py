@@ -22,6 +22,7 @@ from fencepost.dashboard.charts.lines_and_bars import (
     YAxisScale,
     format_count,
 )
+from fencepost.dashboard.charts.retries import RetryCauses, read_retry_causes
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import presentation
@@ -64,8 +65,6 @@ from fencepost.store.statistics.figures import (
 )
 from fencepost.store.statistics.trends import read_backlog_trend
 
-MIN_PERCENTILE_SAMPLES: Final = 20  # with fewer samples, p95 and p99 are just the maximum
-
 _MAX_INCIDENT_MARKERS: Final = 8
 _MIN_INCIDENT_MARGIN: Final = timedelta(minutes=10)
 
@@ -94,25 +93,28 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     f" it answers again, or its incident ended within {incidents.RELAPSE_WINDOW.seconds // 60}"
     f" minutes. Degraded: over {incidents.MAX_HEALTHY_FAILURE_RATE:.0%} fail, or deliveries are"
     " late. Test events do not count.",
-    "Delivered": "Successful deliveries in this period, replayed ones too. The rate leaves out the "
-    "time before the subscription existed. No figure counts test events, alerts or notices.",
+    "Delivered": "Successes in this period. A replay of a success counts again. The rate leaves "
+    "out the time before the subscription existed. No figure counts test events, alerts or "
+    "notices.",
     "First attempt": "Share of first attempts that succeeded in this period.",
     "Retry rate": "Share of the attempts finished in this period that were retries. The attempt "
-    "that a replay asks for is neither a first attempt nor a retry, and is left out.",
+    "that a replay asks for is neither a first attempt nor a retry, and is left out. The cause of "
+    "a retry is the failure before it.",
     "Time in state": "Duration of each stage that finished in this period, accurate to "
-    f"{MAX_RELATIVE_ERROR:.0%}. p95 and p99 need at least {MIN_PERCENTILE_SAMPLES} samples;"
-    " with fewer, the table of subscriptions shows the slowest."
+    f"{MAX_RELATIVE_ERROR:.0%}. With few stages, p95 and p99 are the slowest of them."
     " Dead letter is the time until its replay or discard; a replayed success counts there too.",
     "End to end": "From publishing to the success or the dead letter. A replay does not count "
     "again: its delay is under Dead letter.",
     "Backlog": "Deliveries that are in flight or wait for any reason. The tile, unlike the chart, "
     "also counts each event that awaits fan-out. "
     f"The trend covers the last {TREND_WINDOW.seconds // 60} minutes.",
-    "Queued": "Due, but not yet claimed by a worker. Deliveries of paused subscriptions are "
-    "held, and do not count as the oldest.",
+    "Queued": "Due, but not yet claimed by a worker.",
+    "Paused": "Due, but sending to its endpoint is paused.",
+    "Waiting for the endpoint": "Its endpoint is down. It follows once that accepts an event.",
     "In flight": "Claimed by a worker or being sent.",
     "Waiting to retry": "Not due yet, usually because a retry is scheduled.",
-    "Dead letters": "Deliveries that failed for good, and are not yet replayed or discarded.",
+    "Dead letters": "Deliveries that failed for good, and are not yet replayed or discarded. "
+    "One that fails again after a replay makes a second entry.",
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
     "Click a part of a bar or a point of a line for its deliveries. Drag across any chart to zoom "
     "in; Esc cancels.",
@@ -123,23 +125,17 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
 }
 
 
-def reliable_percentiles_ms(percentiles: Percentiles | None) -> Mapping[str, float | None]:
-    """Return p50, p95 and p99. The last two are None if there are too few samples."""
+def percentiles_ms(percentiles: Percentiles | None) -> Mapping[str, float | None]:
+    """Return p50, p95 and p99. With few samples, the last two are the slowest."""
     if percentiles is None:
         return dict.fromkeys(PERCENTILE_LABELS)
-    has_enough = percentiles.count >= MIN_PERCENTILE_SAMPLES
-    return {
-        "p50": percentiles.p50_ms,
-        "p95": percentiles.p95_ms if has_enough else None,
-        "p99": percentiles.p99_ms if has_enough else None,
-    }
+    return {"p50": percentiles.p50_ms, "p95": percentiles.p95_ms, "p99": percentiles.p99_ms}
 
 
 CHART_TEMPLATE_CONTEXT: Final[dict[str, Any]] = {
     "defined": METRIC_HELP_TEXTS,
     "segments": TIMELINE_SEGMENT_LABELS,
-    "enough": MIN_PERCENTILE_SAMPLES,
-    "reliable": reliable_percentiles_ms,
+    "percentiles_ms": percentiles_ms,
     "comparisons": COMPARISON_PERIOD_LABELS,
     "max_counted": MAX_BACKLOG_COUNTED,
     "unfinished": [state.lower() for state in UNFINISHED],
@@ -266,13 +262,11 @@ class PeriodCharts:
         for at, figures in self.metrics_time_series.steps:
             percentiles = figures.percentiles_of_segment(self._period.seg)
             sample_size = percentiles.count if percentiles else 0
-            slots.append((at, reliable_percentiles_ms(percentiles), sample_size))
+            slots.append((at, percentiles_ms(percentiles), sample_size))
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
         earlier = self._build_comparison_series(
             "p95",
-            lambda each: reliable_percentiles_ms(each.percentiles_of_segment(self._period.seg))[
-                "p95"
-            ],
+            lambda each: percentiles_ms(each.percentiles_of_segment(self._period.seg))["p95"],
             presentation.format_precise_duration_ms,
         )
         if earlier:
@@ -310,10 +304,15 @@ class PeriodCharts:
         )
 
     @cached_property
+    def retry_causes(self) -> RetryCauses:
+        """Whose retries the period had, and after which failures."""
+        return read_retry_causes(self._period.filter_of_figure("retried"), self.period_totals)
+
+    @cached_property
     def percentile_axis_scale(self) -> YAxisScale:
         """The log scale on which the duration percentiles of all states are drawn."""
         value_groups = (
-            reliable_percentiles_ms(each).values()
+            percentiles_ms(each).values()
             for each in self.period_totals.percentiles_by_timeline_segment()
         )
         values = [value for each in value_groups for value in each if value is not None]

@@ -1,81 +1,59 @@
-"""Which subscriptions contribute most to the retry rate."""
+"""The causes of a retry rate: whose retries they were, and what had failed before them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, Final
-from uuid import UUID
+from dataclasses import dataclass, replace
+from typing import Final
 
-from sqlalchemy import Row
+from flask import g
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.models import Subscription, db, equals_any_id
-from fencepost.dashboard.ui.names import select_subscription_ids
-from fencepost.dashboard.ui.periods import StatisticsPageParams
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.tail import Share, has_only_filters_of_statistics, list_url, name_causes
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.grouping import group_by
 from fencepost.stats.figures import DeliveryMetrics
-from fencepost.store.statistics.figures import (
-    NO_DURATIONS_OR_DLQ_REASONS,
-    read_counters_and_histograms,
-    read_metrics_by_subscription,
-)
 
-_MAX_SUBSCRIPTIONS_SHOWN: Final = 3
-# Retries are counted for up to this many unhealthy subscriptions, and for the same number of the
-# oldest subscriptions, whatever their health.
-_MAX_SUBSCRIPTIONS_EXAMINED: Final = 50
+_MAX_CAUSES: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
-class RetryRatesBySubscription:
-    """The subscriptions with the most retries among those examined, and the rate of all others."""
+class RetryCauses:
+    """The retries of a period, by subscription and by the failure before them."""
 
-    rows: Sequence[tuple[Row[Any], float]]
-    others: float | None
+    total: int
+    who: Sequence[Share]  # empty where there is only one subscription to name
+    why: Sequence[Share]
 
 
-def read_top_retrying_subscriptions(
-    period: StatisticsPageParams, unhealthy: Sequence[UUID], period_totals: DeliveryMetrics | None
-) -> RetryRatesBySubscription:
-    """Find the subscriptions that retried most in a period. ``unhealthy`` is sorted worst first.
+def summarize_retries(scope: DeliveryFilter) -> RetryCauses | None:
+    """Return the causes of a list's retries, unless it has filters that the statistics lack."""
+    if scope.counted != "retried":
+        return None
+    is_known = has_only_filters_of_statistics(replace(scope, failed_with=()))
+    return read_retry_causes(scope) if is_known else None
 
-    Pass the period's figures as ``period_totals`` if they are already loaded.
-    """
-    query = select_subscription_ids(period.effective_tenant).add_columns(
-        Subscription.name, Subscription.tenant
-    )
-    if period.sub is not None:
-        query = query.where(Subscription.id == period.sub)
-    oldest = query.order_by(Subscription.id).limit(_MAX_SUBSCRIPTIONS_EXAMINED)
-    worst = query.where(equals_any_id(Subscription.id, unhealthy[:_MAX_SUBSCRIPTIONS_EXAMINED]))
-    subs = {row.id: row for row in db.session.execute(oldest.union_all(worst))}
-    batch = ops.statistics.QueryBatch(ctx, period.effective_tenant)
-    window = period.window
-    tenant = period.effective_tenant
-    period_totals = (
-        period_totals
-        or batch.add_query(
-            read_counters_and_histograms,
-            window,
-            period.sub,
-            of=NO_DURATIONS_OR_DLQ_REASONS,
-            tenant=tenant,
-        )()
-    )
-    figures_by_id = batch.add_query(
-        read_metrics_by_subscription,
-        window,
-        list(subs),
-        of=NO_DURATIONS_OR_DLQ_REASONS,
-        tenant=tenant,
-    )()
-    retrying = (id_ for id_ in subs if figures_by_id[id_].retries)
-    top = sorted(retrying, key=lambda id_: -figures_by_id[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]
-    top_figures = DeliveryMetrics.sum_of(figures_by_id[id_] for id_ in top)
-    rest = DeliveryMetrics(
-        retries=period_totals.retries - top_figures.retries,
-        ended=period_totals.ended - top_figures.ended,
-    )
-    rows = [(subs[id_], figures_by_id[id_].retry_rate or 0) for id_ in top]
-    return RetryRatesBySubscription(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)
+
+def read_retry_causes(scope: DeliveryFilter, figures: DeliveryMetrics | None = None) -> RetryCauses:
+    """Return the causes of the retries that a filter counts. Pass its ``figures`` if loaded."""
+    total, by_failure = ops.counted.count_retries_by_cause(ctx, scope, g.now, figures)
+    who: list[Share] = []
+    if total and not scope.sub:
+        tail = ops.counted.read_tail(ctx, scope, g.now)
+        who = name_causes(scope, tail.causes)
+    # Customers have one name for all failures on our side.
+    groups = group_by(by_failure, presentation.failure_label)
+    why = [
+        Share(
+            label,
+            sum(by_failure[each] for each in failures),
+            list_url(replace(scope, failed_with=tuple(failures))),
+        )
+        for label, failures in groups.items()
+    ]
+    why.sort(key=lambda each: -each.total)
+    if unknown := max(0, total - by_failure.total()):
+        why.append(Share("Cause not recorded", unknown, None))
+    return RetryCauses(total, who, why[:_MAX_CAUSES])

@@ -434,11 +434,14 @@ def collapse_middle_stages(
 
 
 def time_per_segment_kind(timeline: Timeline) -> Sequence[TimeSpentInSegmentKind]:
-    """Return the total time per kind of segment, in order of first occurrence."""
+    """Return the total time per kind of segment, in order of first occurrence.
+
+    The time after an outcome, such as that of a dead letter, would dwarf the rest.
+    """
     totals = Counter[tuple[SegmentKind, str]]()
     for segment in timeline.segments:
-        if segment.kind is not SegmentKind.FENCED:
-            totals[segment.kind, _name_share(timeline, segment)] += segment.duration_ms
+        if segment.kind not in {SegmentKind.FENCED, SegmentKind.PARKED}:
+            totals[segment.kind, _name_share(segment)] += segment.duration_ms
     total_ms = sum(totals.values())
     if not total_ms:
         return []
@@ -458,11 +461,9 @@ def time_per_segment_kind(timeline: Timeline) -> Sequence[TimeSpentInSegmentKind
     return result
 
 
-def _name_share(timeline: Timeline, segment: Segment) -> str:
+def _name_share(segment: Segment) -> str:
     if segment.kind is SegmentKind.KEPT_BACK:
         return presentation.timeline_segment_label(segment)
-    if segment.kind is SegmentKind.PARKED and not is_portal_request():
-        return _name_finished_state(timeline, segment)
     return presentation.timeline_segment_style(segment.kind).label
 
 

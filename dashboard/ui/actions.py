@@ -38,7 +38,7 @@ DELIVERY_ACTION_BUTTONS: Final[Mapping[Cause, ActionButton]] = {
     ),
     Cause.DISCARD: ActionButton(
         "discard", "Discard",
-        "It will never be sent again, and bulk replays skip it. Nothing is deleted.",
+        "It is not sent, unless an operator selects it for a replay. Nothing is deleted.",
         Role.OPERATOR, "bin", "danger", asks_reason=True,
     ),
 }  # fmt: skip
@@ -130,12 +130,14 @@ def buttons_for_tenant(tenant: Tenant, actor: Actor) -> list[ActionButton]:
     ]
 
 
-def buttons_for_delivery(delivery: Delivery, *, is_sendable: bool) -> list[ActionButton]:
-    """Return the actions available for a delivery."""
-    if delivery.is_discarded:
+def buttons_for_delivery(
+    delivery: Delivery, *, is_sendable: bool, is_customer: bool
+) -> list[ActionButton]:
+    """Return the actions available for a delivery. Only an operator undoes a discard."""
+    if delivery.is_discarded and (is_customer or delivery.dead_reason == "filtered"):
         return []
     possible = causes_from(delivery.current_state)
-    if delivery.is_failed_test:
+    if delivery.discarded_at:
         possible -= {Cause.DISCARD}
     if not is_sendable:
         possible -= SEND_NOW_AND_REPLAY_CAUSES

@@ -40,26 +40,25 @@ def manual_send_commands(
 
     The user fills in the masked parts of ``url`` and ``headers``. If ``body`` is None or too
     large, the commands read it from ``file_name``. ``headers`` must not include the timestamp.
+    They run in a subshell, so that a refusal sends nothing and leaves the terminal open.
     """
     is_inline = body is not None and len(body.encode()) <= MAX_BODY_BYTES_IN_CURL
-    url_comment = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     body_or_file = (body or "") if is_inline else file_name
-    lines = []
+    # An interactive zsh has no comments, so notes are arguments of ":".
+    lines = ["("]
     if signature.scheme == "ed25519":
-        lines.append(
-            "# This request is not signed, since the private key is never shown."
-            " A replay is signed."
-        )
+        lines.append(": 'This is not signed, since the private key is never shown. A replay is.'")
     else:
-        lines.append("# export WEBHOOK_SECRET=… first: it is not shown here")
-    if any("***" in value for _, value in headers):
-        lines.append("# fill in the masked headers")
-    lines += [
-        f"URL={shell_quote(url)}{url_comment}",
-        f"BODY={shell_quote(body_or_file)}",
-        f"ID={shell_quote(message_id)}; TS=$(date +%s)",
-    ]
+        lines.append(': "${WEBHOOK_SECRET:?export it first, since it is not shown here}"')
+    if any("***" in text for text in (url, *(value for _, value in headers))):
+        lines.append(": 'Fill in the masked parts.'")
+    lines += [f"URL={shell_quote(url)}", f"BODY={shell_quote(body_or_file)}"]
+    if not is_inline:
+        lines.append(
+            '[ -s "$BODY" ] || { echo "Nothing was sent. Download $BODY to here." >&2; exit 1; }'
+        )
+    lines.append(f"ID={shell_quote(message_id)}; TS=$(date +%s)")
     commands, signature_headers = _signing_shell_commands(signature, body_out)
     lines += commands
     lines.append(f'{body_out} | curl -sS -i -X {method} "$URL" \\')
@@ -73,7 +72,7 @@ def manual_send_commands(
     ]
     if has_certificate:
         lines.append("  --cert client-certificate.pem --key client-key.pem \\")
-    lines.append("  --data-binary @-")
+    lines += ["  --data-binary @-", ")"]
     return "\n".join(lines)
 
 

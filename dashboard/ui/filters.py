@@ -16,13 +16,14 @@ from werkzeug.datastructures import MultiDict
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
-from fencepost.dashboard.ui import names, presentation
+from fencepost.dashboard.ui import names, presentation, statuses
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
 from fencepost.deliveries.filters import (
     FILTER_PARAMETERS,
     DeliveryFilter,
     format_time_bound,
+    parse_failures,
     parse_ids,
     parse_time_bound,
 )
@@ -64,35 +65,9 @@ class FilterBarForm:
         return [(name, each.label) for name, each in FILTER_PARAMETERS.items() if each.value == "N"]
 
     @property
-    def time_window_label(self) -> str:
-        """The label of the selected time window."""
-        since = self.field_value("from")
-        until = self.field_value("to")
-        if since and until:
-            return f"{_format_time_bound(since)} to {_format_time_bound(until)}"
-        if until:
-            return f"before {_format_time_bound(until)}"
-        if preset_label := PRESET_RANGE_LABELS.get(since):
-            return preset_label
-        return f"since {_format_time_bound(since)}" if since else "any time"
-
-    @property
     def state_choices(self) -> list[tuple[str, str]]:
         """The value and label of each state of the trail."""
         return [(state.lower(), presentation.TRAIL_ROW_STYLES[state].label) for state in State]
-
-
-def delivery_status_tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
-    """Return the status tabs: each one's label, its filter, and whether it is selected."""
-    groups: dict[str, list[str]] = {"All": []}
-    for state, look in presentation.DELIVERY_STATUS_STYLES.items():
-        tab_label = f"{look.label}s" if state is State.DLQ else look.label
-        groups.setdefault(tab_label, []).append(state.lower())
-    chosen = set(params.get("state", ()))
-    return [
-        (label, {**params, "state": states}, set(states) == chosen)
-        for label, states in groups.items()
-    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,13 +88,13 @@ def active_filter_chips(
 ) -> Sequence[FilterChip]:
     """Return a chip for each active filter value."""
     result = []
-    is_tab = any(is_chosen for *_, is_chosen in delivery_status_tabs(params))
+    is_tab = any(tab.is_chosen for tab in statuses.list_status_tabs(params))
     for name, values in params.items():
         for value in values:
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **preserved_params, name: others}
             has_button = name in _FILTER_BAR_PARAMS and not others
-            is_in_bar = is_tab if name == "state" else has_button
+            is_in_bar = is_tab if name in statuses.NO_STATUS else has_button
             value_label = _format_filter_value(name, value, names)
             url = url_for(endpoint, **rest)
             result.append(
@@ -149,6 +124,7 @@ def _format_filter_value(name: str, value: str, names: Mapping[UUID, str]) -> st
         "sub": lambda: names.get(UUID(value), value),
         "state": lambda: presentation.TRAIL_ROW_STYLES[value.upper()].label,
         "err": lambda: presentation.ERROR_CLASS_LABELS[value],
+        "failed_with": lambda: presentation.failure_label(parse_failures(name, [value])[0]),
         "counted": lambda: presentation.METRIC_LABELS[value],
         "min_ms": lambda: presentation.format_duration_ms(int(value)),
         "from": lambda: PRESET_RANGE_LABELS.get(value) or _format_time_bound(value),

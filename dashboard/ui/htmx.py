@@ -27,7 +27,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
-from fencepost.dashboard.ui import layout, zones
+from fencepost.dashboard.ui import layout, scope, zones
 from fencepost.store.rows import read_database_time
 
 VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
@@ -70,12 +70,11 @@ def render_page_or_fragment(template: str, *, status: int = 200, **context: Any)
 def render_list_and_push_url(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
     """Render a list and push its canonical ``url`` to the address bar."""
     response = render_page_or_fragment(template, **context)
-    if (
-        is_htmx_fragment_request()
-        and swap_target_element_id() != "modal-body"
-        and url != current_browser_url()
-    ):
-        response.headers["HX-Push-Url"] = url
+    if is_htmx_fragment_request() and swap_target_element_id() != "modal-body":
+        if scope.keeps_scope():
+            response.headers.update(scope.describe_scope_in_headers())
+        if url != current_browser_url():
+            response.headers["HX-Push-Url"] = url
     return response
 
 

@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from io import BytesIO
 from pathlib import Path
@@ -55,9 +54,10 @@ from fencepost.dashboard.ui import (
     names,
     presentation,
     scope,
+    statuses,
     zones,
 )
-from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import Hold
 from fencepost.errors import InvalidInputError, NodeUnreachableError
 from fencepost.health.diagnosis import qualified_subscription_name
@@ -107,10 +107,11 @@ class NavigationBarData:
 
     @cached_property
     def dead_letter_count(self) -> int:
-        """The number of dead letters, counted up to a limit."""
-        with suppress(NodeUnreachableError):
+        """The number of dead letters that its link opens, counted up to a limit."""
+        with suppress(NodeUnreachableError, InvalidInputError):
+            chosen = DeliveryFilter.from_json(scope.read_scope())
             return ops.dead_letters.count_matching_deliveries(
-                ctx, filters.narrow_to_dead_letters(DeliveryFilter())
+                ctx, filters.narrow_to_dead_letters(chosen)
             )
         return 0
 
@@ -181,7 +182,10 @@ def init_app(app: Flask) -> None:
         all_nodes=current_fleet,
         nodes_unreachable=fleet.unreachable_node_names,
         has_scope=scope.has_scope,
+        keeps_scope=scope.keeps_scope,
         read_scope=scope.read_scope,
+        status_looks=statuses.read_status_styles,
+        backlog_parts=statuses.list_backlog_parts,
         url_without_scope=scope.url_without_scope,
         picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,
@@ -204,6 +208,7 @@ def init_app(app: Flask) -> None:
     for name, template in _JINJA_MACRO_FILES.items():
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
     app.register_blueprint(choices.blueprint)
+    app.url_defaults(scope.pass_scope_on)
     app.context_processor(_shared_template_context)
 
 
@@ -293,16 +298,6 @@ PREFERENCES: Final[Mapping[str, DisplayPreference]] = {
         | {name: name.replace("_", " ") for name in sorted(zones.known_zone_names())},
     ),
     "shortcuts": DisplayPreference("Single-key shortcuts", {"on": "on", "off": "off"}),
-    "window": DisplayPreference(
-        "Show deliveries from",
-        {
-            "1d": "the last 24 hours",
-            "1h": "the last hour",
-            "7d": "the last 7 days",
-            "30d": "the last 30 days",
-            "any": "any time",
-        },
-    ),
     "rows": DisplayPreference("Rows per page", {"50": "50", "25": "25", "100": "100"}),
 }
 """Each preference is stored in the cookie ``fencepost_<name>``, which ``app.js`` also writes."""
@@ -323,12 +318,6 @@ def current_preferences() -> Mapping[str, str]:
 def rows_per_page() -> int:
     """Return the preferred page size."""
     return int(current_preferences()["rows"])
-
-
-def preferred_time_window() -> timedelta | None:
-    """Return the preferred time window of the delivery list, or None for all time."""
-    text = current_preferences()["window"]
-    return None if text == "any" else cast("timedelta", parse_time_bound("window", f"-{text}"))
 
 
 def read_preferences_form() -> Mapping[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
@@ -108,19 +108,16 @@ def read_delivery_list_page(
     search: Search,
     *,
     is_dlq: bool = False,
-    default_window: timedelta | None = None,
     preserved_params: Mapping[str, Any] | None = None,
 ) -> DeliveryListPage:
     """Load the page that the query string asks for. Raises InvalidInputError.
 
-    ``default_window`` is the time window if there is no filter at all; ``from=`` means all time.
     ``preserved_params`` holds parameters other than filters that every link preserves.
     """
-    requested_filter = _filter_or_default(search.scope, default_window)
-    scope = user_filter = requested_filter
+    scope = user_filter = search.scope
     if is_dlq:
-        scope = narrow_to_dead_letters(requested_filter)
-        user_filter = replace(requested_filter, state=(), discarded=None)
+        scope = narrow_to_dead_letters(search.scope)
+        user_filter = replace(search.scope, state=(), discarded=None)
     limit = _read_page_size()
     fingerprint = scope.fingerprint()
     after, before = _read_cursor_params()
@@ -133,16 +130,8 @@ def read_delivery_list_page(
     page = listed.page
     rows = [row for row in page.rows if isinstance(row, Delivery)]
     unsent = [row for row in page.rows if isinstance(row, UnsentEvent)]
-    is_default_window = default_window is not None and user_filter == DeliveryFilter(
-        since=default_window
-    )
-    query = dict(preserved_params)
+    query = {**params, **preserved_params}
     names = name_destinations(rows, unsent, scope.sub)
-    chips: Sequence[FilterChip] = []
-    if not is_default_window:
-        all_time = {"from": [""]} if default_window else {}
-        query = {**(params or all_time), **preserved_params}
-        chips = active_filter_chips(endpoint, params, names, preserved_params)
     if limit != rows_per_page():
         query["limit"] = limit
 
@@ -156,7 +145,7 @@ def read_delivery_list_page(
     return DeliveryListPage(
         scope=listed.scope,
         params=params,
-        chips=chips,
+        chips=active_filter_chips(endpoint, params, names, preserved_params),
         rows=rows,
         events=unsent,
         events_looked_to=listed.events_looked_to,
@@ -230,12 +219,6 @@ def name_destinations(
     missed = {miss.subscription_id for each in events for miss in each.misses}
     ids = {*more, *filter(None, missed), *(row.subscription_id for row in rows)}
     return subscription_names_by_id(ids)
-
-
-def _filter_or_default(scope: DeliveryFilter, default_window: timedelta | None) -> DeliveryFilter:
-    if scope == DeliveryFilter() and "from" not in request.args:
-        return replace(scope, since=default_window)
-    return scope
 
 
 def _read_cursor_params() -> tuple[str | None, str | None]:

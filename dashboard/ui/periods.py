@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
+from heapq import nlargest
+from itertools import chain
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -32,17 +35,13 @@ from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
 
 DEFAULT_PERIOD: Final = timedelta(hours=1)
+_DELIVERIES_IN_AUTOMATIC_PERIOD: Final = 50
 COMPARISON_PERIOD_LABELS: Final = {
     "": "nothing",
     "previous": "previous period",
     "day": "yesterday",
     "week": "last week",
 }
-_SHORTEST_DEFAULT_PERIOD: Final = timedelta(minutes=15)
-_LONGER_DEFAULT_PERIODS: Final = (
-    timedelta(hours=6),
-    *(timedelta(days=days) for days in (1, 7, 30)),
-)
 _MAX_CHART_STEPS: Final = 60
 _CHART_STEP_SIZES: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
@@ -63,7 +62,7 @@ class StatisticsPageParams:
     seg: str  # the kind of timeline segment whose percentiles are charted
     tenant: str | None = None  # only from the URL; a bound user's own tenant is not filled in
     vs: str = ""  # the period to compare with: a key of COMPARISON_PERIOD_LABELS
-    is_default: bool = False  # the period is DEFAULT_PERIOD, so URLs need no ``from``
+    is_automatic: bool = False  # nobody picked the period, so no link passes it on
 
     @property
     def effective_tenant(self) -> str | None:
@@ -104,7 +103,7 @@ class StatisticsPageParams:
         params: dict[str, str | None] = {
             "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
-            "from": None if self.is_default else self.start_as_url_param,
+            "from": None if self.is_automatic else self.start_as_url_param,
             "to": next(iter(read.format_time_bound(self.until)), None),
             "seg": self.seg,
             "vs": self.vs,
@@ -116,30 +115,40 @@ class StatisticsPageParams:
             if value and (name, value) != ("seg", END_TO_END_DURATION_NAME)
         }
 
+    def region_params(self, **overrides: str | None) -> dict[str, Any]:
+        """Return the parameters with which a part of the page is refreshed, for the same period."""
+        automatic = self.start_as_url_param if self.is_automatic else None
+        return self.query_params(auto=automatic, **overrides)
+
     @property
     def rollup_aligned_window(self) -> TimeWindow:
         """The period widened to whole rollups, which is the time that its statistics cover."""
         return widen_to_rollups(self.window.since, self.window.until)
 
+    def filter_of_figure(self, metric: str) -> read.DeliveryFilter:
+        """Return the filter of the deliveries that a metric counts."""
+        window = self.rollup_aligned_window
+        return read.DeliveryFilter(
+            tenant=() if self.tenant in {None, TENANT_WILDCARD} else (str(self.tenant),),
+            sub=(self.sub,) if self.sub else (),
+            since=window.since,
+            until=None if self.until is None else window.until,
+            counted=metric,
+        )
+
     def delivery_list_url(
         self, metric: str, *, from_ms: float | None = None, sub: UUID | None = None
     ) -> str:
         """Return the URL of the deliveries that a metric counts, from ``from_ms`` up if given."""
-        window = self.rollup_aligned_window
-        params: dict[str, Any] = {
-            "tenant": None if self.tenant == TENANT_WILDCARD else self.tenant,
-            "sub": sub or self.sub,
-            "from": read.format_time_bound(window.since),
-            "to": None if self.until is None else read.format_time_bound(window.until),
-            "min_ms": None if from_ms is None else min_ms_of_percentile(from_ms),
-            "counted": metric,
-        }
+        scope = self.filter_of_figure(metric)
+        min_ms = None if from_ms is None else min_ms_of_percentile(from_ms)
+        scope = replace(scope, min_ms=min_ms, sub=(sub,) if sub else scope.sub)
+        params: dict[str, Any] = scope.to_params()
         return url_for("deliveries.index", **params)
 
     def delivery_list_params(self) -> dict[str, str]:
-        """Return the parameters that filter a delivery list to this period."""
-        params = self.query_params(sub=None, seg=None, vs=None)
-        return {"from": self.start_as_url_param, **params}
+        """Return the parameters that filter a list to the period, if a person picked it."""
+        return self.query_params(sub=None, seg=None, vs=None)
 
 
 def min_ms_of_percentile(ms: float) -> int:
@@ -160,12 +169,14 @@ def widen_to_rollups(since: datetime, until: datetime) -> TimeWindow:
     )
 
 
-def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> StatisticsPageParams:
-    """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError.
+def read_period(
+    sub: UUID | None = None, *, tenant: str | None = None, allow_every: bool = False
+) -> StatisticsPageParams:
+    """Parse the query string, with ``sub`` and ``tenant`` taking precedence.
 
-    ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
+    Raises InvalidInputError. ``allow_every`` accepts the tenant ``*`` of subscriptions.
     """
-    tenant = request.args.get("tenant") or None
+    tenant = tenant or request.args.get("tenant") or None
     if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
         check_tenant_id(tenant)
     if sub is None and (sub_param := request.args.get("sub")):
@@ -180,53 +191,44 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Statis
         ),
     )
     now = cast("datetime", g.now)
-    # Only a full page picks its default period by the age of the deliveries. It passes that period
-    # to its htmx fragments, whose paths start with /_f/.
-    default = None if requested_since else DEFAULT_PERIOD
-    if not request.path.startswith("/_f/") and requested_since in {None, DEFAULT_PERIOD}:
-        default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD
-    since = requested_since or default or DEFAULT_PERIOD
+    is_automatic = requested_since is None and until is None
+    since = _choose_period(sub, tenant) if is_automatic else requested_since or DEFAULT_PERIOD
     start = read.to_absolute_time(since, now)
     end = now if until is None else read.to_absolute_time(until, now)
     window = TimeWindow(start, end)
     check_start_before_end(window.since, window.until)
     step = max(choose_chart_step_size(window), rollup_bucket_size_at(window.since))
     vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
-    is_default = since == default == DEFAULT_PERIOD
-    return StatisticsPageParams(since, until, window, step, sub, seg, tenant, vs, is_default)
+    return StatisticsPageParams(since, until, window, step, sub, seg, tenant, vs, is_automatic)
 
 
-def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
-    """Choose a default period: shorter if all deliveries are recent, longer if all are old."""
-    effective_tenant = tenant or g.actor.tenant
-    times = [
-        uuid7_timestamp(id_)
-        for ids in fleet.run_on_each_node(
-            partial(_first_and_last_delivery_ids, sub, effective_tenant)
-        )
-        for id_ in ids
-    ]
-    if not times:
-        return DEFAULT_PERIOD
-    if now - min(times) < _SHORTEST_DEFAULT_PERIOD:
-        return _SHORTEST_DEFAULT_PERIOD
-    age = now - max(times)
-    return next(
-        (length for length in (DEFAULT_PERIOD, *_LONGER_DEFAULT_PERIODS) if age < length),
-        DEFAULT_PERIOD,
+def _choose_period(sub: UUID | None, tenant: str | None) -> timedelta:
+    """Return the shortest period that has 50 deliveries, or all of them if there are fewer.
+
+    The parts of a page keep its choice, which they get in the parameter ``auto``.
+    """
+    lengths = {
+        text: cast("timedelta", read.parse_time_bound("from", text)) for text in PRESET_RANGE_LABELS
+    }
+    if kept := lengths.get(request.args.get("auto", "")):
+        return kept
+    of_nodes = fleet.run_on_each_node(
+        partial(_list_newest_delivery_ids, sub, None if tenant == TENANT_WILDCARD else tenant)
     )
+    newest = nlargest(_DELIVERIES_IN_AUTOMATIC_PERIOD, chain(*of_nodes))
+    if not newest:
+        return DEFAULT_PERIOD
+    age = g.now - uuid7_timestamp(newest[-1])
+    return min((each for each in lengths.values() if age < each), default=max(lengths.values()))
 
 
-def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[UUID]:
-    query = select(Delivery.id).limit(1)
+def _list_newest_delivery_ids(sub: UUID | None, tenant: str | None) -> Sequence[UUID]:
+    query = select(Delivery.id).order_by(Delivery.id.desc())
     if sub is not None:
         query = query.where(Delivery.subscription_id == sub)
-    elif tenant is not None:
+    elif tenant := tenant or g.actor.tenant:
         query = query.where(Delivery.tenant == tenant)
-    subqueries = (
-        query.order_by(order).scalar_subquery() for order in (Delivery.id, Delivery.id.desc())
-    )
-    return [id_ for id_ in db.session.execute(select(*subqueries)).one() if id_]
+    return db.session.scalars(query.limit(_DELIVERIES_IN_AUTOMATIC_PERIOD)).all()
 
 
 def first_chart_step_start(window: TimeWindow, step: timedelta) -> datetime:

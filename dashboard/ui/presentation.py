@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from flask import g
+
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import zones
 from fencepost.deliveries import customer_wording
@@ -17,8 +19,9 @@ from fencepost.deliveries.explanation import (
     describe_wait_reason,
     format_sending_limits,
 )
+from fencepost.deliveries.filters import StatusCodeRange
 from fencepost.deliveries.reasons import REASON_BY_CODE, WORDING_BY_WAIT
-from fencepost.deliveries.states import UNDER_LEASE, Fact, State
+from fencepost.deliveries.states import UNDER_LEASE, Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import type_test_event_is_sent_as
 from fencepost.health import diagnosis
@@ -30,13 +33,18 @@ from fencepost.models import (
     ErrorClass,
     Tenant,
     TrailRow,
+    delivery_phase,
 )
 from fencepost.relay.sources import SourceState
+from fencepost.store.lists import MAX_SUCCESS_STATUS
 from fencepost.text import format_duration
 
 _MINUTE_SECONDS: Final = 60
 _HOUR_SECONDS: Final = 3600
 _DAY_SECONDS: Final = 86400
+_MINUTES_BY_RATE_UNIT: Final = {
+    "a minute": 1, "an hour": 60, "a day": 1440, "a week": 7 * 1440, "a month": 30 * 1440,
+}  # fmt: skip
 _UTC_TIME_PATTERN: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z")
 _ATTEMPT_OUTCOME_STATES: Final = frozenset(
     {State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED}
@@ -202,6 +210,13 @@ def format_throughput(number: float) -> str:
     return f"{number:,.0f}" if not number or number >= 10 else f"{number:.2g}"  # noqa: PLR2004
 
 
+def format_rate(per_minute: float) -> str:
+    """Format a rate in the shortest unit in which it reaches one: ``12 a minute``, ``3 a day``."""
+    rates = [(per_minute * minutes, unit) for unit, minutes in _MINUTES_BY_RATE_UNIT.items()]
+    rate, unit = next((each for each in rates if round(each[0], 1) >= 1), rates[-1])
+    return f"{format_throughput(rate)} {unit}"
+
+
 def format_tenant_limits(tenant: Tenant) -> str:
     """Format a tenant's limits: ``5 per second, 20 in flight``."""
     return format_sending_limits(tenant.rate_limit_per_second, tenant.max_in_flight) or "none"
@@ -267,14 +282,17 @@ FILTER_PREVIEW_STYLES: Final[Mapping[str, StateStyle]] = {
 
 CHAT_TRANSFORM_LABELS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
 
-DELIVERY_STATUS_STYLES: Final[Mapping[State, StateStyle]] = {
-    **dict.fromkeys((State.RECEIVED, State.ENCRYPTED), StateStyle("Queued", "quiet", "clock")),
-    **dict.fromkeys((State.LEASED, State.ATTEMPTED), StateStyle("In flight", "busy", "arrow")),
-    State.RETRIED: StateStyle("Retrying", "warn", "loop"),
-    State.DELIVERED: StateStyle("Delivered", "quiet", "check"),
-    State.DLQ: StateStyle("Dead letter", "bad", "dead"),
+PHASE_STYLES: Final[Mapping[Phase | None, StateStyle]] = {
+    Phase.WAITING: StateStyle("Queued", "quiet", "clock"),
+    Phase.INFLIGHT: StateStyle("In flight", "busy", "arrow"),
+    Phase.SLEEPING: StateStyle("Waiting to retry", "warn", "loop"),
+    Phase.DOWN: StateStyle("Waiting for the endpoint", "warn", "clock"),
+    Phase.ON_HOLD: StateStyle("On hold", "quiet", "pause"),
+    Phase.PARKED: StateStyle("Dead letter", "bad", "dead"),
+    None: StateStyle("Delivered", "quiet", "check"),
 }
-"""How a delivery's current state is displayed."""
+"""How a delivery's current phase is displayed."""
+PAUSED_STYLE: Final = StateStyle("Paused", "quiet", "paused")
 
 ERROR_CLASS_LABELS: Final[Mapping[str, str]] = {
     code: each.label for code, each in REASON_BY_CODE.items() if each.label
@@ -334,7 +352,7 @@ REPLAY_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
 
 SUBSCRIPTION_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
     "active": StateStyle("Active", "quiet", "check"),
-    "paused": StateStyle("Paused", "quiet", "paused"),
+    "paused": PAUSED_STYLE,
     "off": StateStyle("Off", "quiet", "square"),
     "removed": StateStyle("Removed", "quiet", "square"),
 }
@@ -383,14 +401,15 @@ AUDIT_OUTCOME_STYLES: Final[Mapping[str, StateStyle]] = {
 
 
 def delivery_status_style(delivery: Delivery) -> StateStyle:
-    """Return the badge for a delivery's current state."""
+    """Return the badge for a delivery by itself. ``statuses`` also knows whether it is paused."""
     state = delivery.current_state
     if delivery.dead_reason == "filtered":
         return replace(FILTERED_OUT_STYLE, label="Filtered out")
     if delivery.is_failed_test:
         return _PORTAL_STATUS_STYLES[State.DLQ]
     if not is_portal_request():
-        return _DISCARDED_STYLE if delivery.discarded_at else DELIVERY_STATUS_STYLES[state]
+        look = PHASE_STYLES[delivery_phase(delivery, g.now)]
+        return _DISCARDED_STYLE if delivery.discarded_at else look
     if state is State.RETRIED and delivery.last_error:
         return _PORTAL_STATUS_STYLES[Fact.FAILED]
     if delivery.discarded_at:
@@ -425,6 +444,15 @@ def status_or_error_label(status: int | None, error: str | None) -> str:
         suffix = " (not a success)" if error == ErrorClass.BAD_RESPONSE else ""
         return f"{status}{suffix}"
     return error_class_label(error) if error else ""
+
+
+def failure_label(failure: StatusCodeRange | ErrorClass) -> str:
+    """Name a status or an error class in the reader's words."""
+    if isinstance(failure, ErrorClass):
+        is_portal = is_portal_request()
+        return describe_attempt_outcome(None, failure) if is_portal else error_class_label(failure)
+    status = f"{failure} (not a success)" if failure.high <= MAX_SUCCESS_STATUS else str(failure)
+    return f"Your server answered {status}" if is_portal_request() else status
 
 
 def timeline_segment_style(kind: SegmentKind) -> StateStyle:

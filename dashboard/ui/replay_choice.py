@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from flask import g, request, url_for
 
@@ -23,7 +23,7 @@ from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
 ANY_TIME: Final = datetime.fromtimestamp(0, UTC)
-_KINDS: Final = ("dead", "retrying", "unsent")
+_KINDS: Final = ("dead", "retrying", "unsent", "discarded")
 _UNCHOSEN_TIMEOUT: Final = "1 s"  # a kind that nobody has asked for must not delay the dialog
 
 
@@ -59,6 +59,11 @@ class DraftChoice(Generic[BulkActionT]):
         return not any(each.eligible for each in (self.main, *self.others))
 
     @property
+    def is_of_endpoints(self) -> bool:
+        """Whether it offers what endpoints lack, rather than some selected rows."""
+        return bool(self.by_kind) and "id" not in self.main.filter
+
+    @property
     def is_expired(self) -> bool:
         """Whether a draft can no longer be started."""
         return any(each.expires_at <= g.now for each in (self.main, *self.others))
@@ -75,7 +80,9 @@ def read_choice(main: BulkActionT) -> DraftChoice[BulkActionT]:
 
 
 def kind_of(replay: BulkAction) -> str:
-    """Return which of the three kinds a draft of a choice counts."""
+    """Return which kind a draft of a choice counts."""
+    if replay.filter.get("discarded") == ["1"]:
+        return "discarded"
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return "unsent"
     return "retrying" if replay.filter.get("state") == [State.RETRIED.lower()] else "dead"
@@ -94,6 +101,19 @@ def draft_choice_of_list(scope: DeliveryFilter) -> str:
             ctx, replace(scope, state=(state,)), may_leave_out=True, timeout=timeout
         ),
     )
+
+
+def draft_choice_of_selection(scope: DeliveryFilter) -> str:
+    """Count the selected rows, and return the dialog's URL. Discarded ones need their own draft."""
+    draft = partial(ops.bulk.draft_replay, ctx, may_leave_out=True)
+    discarded = replace(scope, discarded=True)
+    count = 0
+    if scope.discarded is None and not g.actor.is_customer:
+        count = ops.dead_letters.count_matching_deliveries(ctx, discarded)
+    if count in {0, len(scope.id)}:
+        return url_for("replays.show", replay_id=draft(discarded if count else scope).id)
+    choice: dict[str, Any] = {"with": draft(discarded).id, "choose": ["dead", "discarded"]}
+    return url_for("replays.show", replay_id=draft(replace(scope, discarded=False)).id, **choice)
 
 
 def draft_choice_of_period(scope: DeliveryFilter) -> str:

@@ -14,6 +14,7 @@ from fencepost.dashboard.charts import rows as lines
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.names import encode_ids_for_url, read_enum_query_param
+from fencepost.dashboard.ui.statuses import read_status_styles
 from fencepost.dashboard.ui.unsent import UnsentEvent
 from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.states import Fact, State
@@ -71,6 +72,16 @@ class DeliveryListRows:
         _, marks = self._labels_and_markers
         rows = ((row, marks.get(row.id, ())) for row in self.deliveries)
         return lines.RowTimeScale.smallest_that_fits(rows, g.now)
+
+    @cached_property
+    def looks(self) -> Mapping[UUID, presentation.StateStyle]:
+        """Each delivery's badge."""
+        return read_status_styles(self.deliveries)
+
+    @property
+    def version(self) -> object:
+        """A value that changes when a row does."""
+        return [(row.id, row.seq, self.looks[row.id]) for row in self.deliveries]
 
     def count_fenced_writes(self) -> int:
         """Count the fenced writes to these deliveries."""

@@ -5,28 +5,51 @@ from __future__ import annotations
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from flask import request
+from flask import g, request
 
 from fencepost.dashboard.runtime import is_portal_request
 
 _PAGES: Final = frozenset(
     {"overview.index", "incidents.index", "deliveries.index", "dlq.index", "replays.index"}
 )
+_DETAIL_PAGES: Final = frozenset(
+    {"deliveries.show", "events.show", "incidents.show", "subscriptions.show"}
+)
+"""They show one thing, and pass the scope on."""
+_BLUEPRINTS: Final = frozenset({"overview", "incidents", "deliveries", "dlq"})
 _PARAMS: Final = ("tenant", "sub", "from", "to")
 _CURSORS: Final = ("after", "before")
 
 
 def has_scope(endpoint: str | None) -> bool:
-    """Return whether a page shares the scope."""
+    """Return whether a page is filtered by the scope."""
     return endpoint in _PAGES and not is_portal_request()
 
 
+def keeps_scope() -> bool:
+    """Return whether this request is for such a page, for a detail page, or for a part of one."""
+    is_of_subscription = "subscription_id" in (request.view_args or {})
+    is_page = request.endpoint in _PAGES or request.endpoint in _DETAIL_PAGES
+    is_part = request.blueprint in _BLUEPRINTS or is_of_subscription
+    return (is_page or is_part) and not is_portal_request()
+
+
 def read_scope() -> dict[str, Any]:
-    """Return this page's scope. ``scope.js`` does the same after a change."""
-    if not has_scope(request.endpoint):
-        return {}
-    given = {name: request.args.getlist(name) for name in _PARAMS}
-    return {name: values[0] for name, values in given.items() if len(values) == 1 and values[0]}
+    """Return this request's scope. Nobody picked the period of a figure's list."""
+    if "scope" not in g:
+        names = _PARAMS[:2] if request.args.get("counted") else _PARAMS
+        given = {name: request.args.getlist(name) for name in names if keeps_scope()}
+        g.scope = {name: each[0] for name, each in given.items() if len(each) == 1 and each[0]}
+    return dict(g.scope)
+
+
+def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
+    """Add the scope to a link to a detail page, unless the link has a period of its own."""
+    if endpoint in _DETAIL_PAGES and request:
+        scope = read_scope()
+        if "from" in values:
+            scope.pop("to", None)
+        values |= scope | values
 
 
 def url_without_scope() -> str:
@@ -35,3 +58,8 @@ def url_without_scope() -> str:
         name: values for name, values in request.args.lists() if name not in (*_PARAMS, *_CURSORS)
     }
     return f"{request.script_root}{request.path}?{urlencode(others, doseq=True)}".rstrip("?")
+
+
+def describe_scope_in_headers() -> dict[str, str]:
+    """Return what ``scope.js`` needs to update the links around new results."""
+    return {"X-Scope": urlencode(read_scope()), "X-Without-Scope": url_without_scope()}

@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
+import fnmatch
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final
+from itertools import chain
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from flask import g, request, url_for
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db.models import Tenant, db
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter, parse_status_ranges
 from fencepost.errors import InvalidInputError
+from fencepost.events import check_event_type_globs
 from fencepost.ids import uuid7_timestamp
 from fencepost.store.configuration.tenants import search_tenants_by_id
+from fencepost.store.configuration.typos import list_known_types
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,
     MIN_SEARCH_PREFIX_LENGTH,
     SearchHit,
     SearchResults,
+    find_subscriptions_by_url,
     merge_search_results,
     search_exact_or_prefix,
     search_exact_then_substring,
 )
+from fencepost.store.lists import MAX_SUCCESS_STATUS
 
 _PUNCTUATION: Final = "#\"'“”()[].,;:?!"
 _MAX_WORDS: Final = 4
+_STATUS_PATTERN: Final = re.compile(r"[2-5](xx|[0-9]{2})")
+_TYPE_OR_URL_PATTERN: Final = re.compile(r"[!-~]*[A-Za-z.][!-~]*")
 _URL_BY_KIND: Final[Mapping[str, Callable[[str], str]]] = {
     "delivery": lambda id_: url_for("deliveries.show", delivery_id=id_),
     "event": lambda id_: url_for("events.show", event_id=id_),
@@ -40,6 +49,14 @@ _URL_BY_KIND: Final[Mapping[str, Callable[[str], str]]] = {
 }
 
 
+class Meaning(NamedTuple):
+    """A filter that a text may stand for."""
+
+    label: str
+    scope: DeliveryFilter
+    page: str | None = None  # of the thing that it names
+
+
 @dataclass(frozen=True, slots=True)
 class Search:
     """A list's filter as it was understood, and what else its text has found."""
@@ -48,6 +65,8 @@ class Search:
     typed: str | None = None  # the text, if the filter has another
     tenants_without: Sequence[str] = ()  # those that the text named, but that have no such event
     results: SearchResults = SearchResults()  # noqa: RUF009 - immutable
+    meant: Meaning | None = None  # the filter that has replaced the text
+    others: Sequence[Meaning] = ()  # what else the text may mean
 
     @property
     def similar_events(self) -> list[UUID] | None:
@@ -57,8 +76,10 @@ class Search:
 
     @property
     def links(self) -> list[tuple[SearchHit, str]]:
-        """What was found besides events and deliveries, each with its URL."""
-        return [(hit, url_of(hit)) for hit in self.results.hits if not _is_listed(hit)]
+        """What was found besides events, deliveries and ``others``, each with its URL."""
+        pages = {each.page for each in self.others}
+        found = ((hit, url_of(hit)) for hit in self.results.hits if not _is_listed(hit))
+        return [(hit, url) for hit, url in found if url not in pages]
 
     @property
     def searched_to(self) -> datetime | None:
@@ -115,16 +136,70 @@ def understand(scope: DeliveryFilter) -> Search:
     return Search(scope)
 
 
-def understand_or_find_similar(scope: DeliveryFilter) -> Search:
-    """Like ``understand``, but if no spelling finds events, search inside keys and names."""
+def understand_as_filter(scope: DeliveryFilter, *, is_dlq: bool = False) -> Search:
+    """Like ``understand``, but a text without events may be a tenant, status, type or URL."""
+    if not scope.q:
+        return Search(scope)
     search = understand(scope)
+    meanings = list_meanings(scope, is_dlq=is_dlq)
+    if search.results.exact or not meanings:
+        return replace(search, others=meanings)
+    return Search(meanings[0].scope, scope.q, meant=meanings[0], others=meanings[1:])
+
+
+def understand_or_find_similar(scope: DeliveryFilter) -> Search:
+    """Like ``understand_as_filter``, but if that finds nothing, search inside keys and names."""
+    search = understand_as_filter(scope)
     if not scope.q or search.typed or search.results.exact:
         return search
     results = search_everything(scope.q)
     number = _list_words(scope.q)[0]
     if number != scope.q and not (results.hits or results.types):
         results = search_everything(number)
+    if [hit.kind for hit in results.hits] == ["tenant"] and not results.types:
+        meant = _as_tenant(scope, results.hits[0].id)
+        return Search(meant.scope, scope.q, meant=meant)
     return Search(scope, results=results)
+
+
+def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meaning]:
+    """Return the filters that a filter's text may stand for, the likeliest first."""
+    text = scope.q or ""
+    rest = replace(scope, q=None, ref_hash=())
+    meanings = []
+    tenant = None if g.actor.tenant else db.session.get(Tenant, text)
+    if tenant is not None:
+        meanings.append(_as_tenant(scope, text))
+    if _STATUS_PATTERN.fullmatch(text.lower()):
+        codes = parse_status_ranges("q", [text.lower()])
+        is_last = is_dlq or codes[0].low <= MAX_SUCCESS_STATUS
+        by_status = replace(rest, code=codes) if is_last else replace(rest, failed_with=codes)
+        meanings.append(Meaning(f"the status {codes[0]}", by_status))
+    if not _TYPE_OR_URL_PATTERN.fullmatch(text):
+        return meanings
+    if event_type := _find_event_type(text):
+        meanings.append(Meaning(f"the event type {event_type}", replace(rest, type=(event_type,))))
+    if subs := find_subscriptions_by_url(ctx.conn, text):
+        label = f"the {'subscription' if len(subs) == 1 else f'{len(subs)} subscriptions'}"
+        meanings.append(Meaning(f"{label} at that address", replace(rest, sub=subs)))
+    return meanings
+
+
+def _as_tenant(scope: DeliveryFilter, tenant: str) -> Meaning:
+    by_tenant = replace(scope, q=None, ref_hash=(), tenant=(tenant,))
+    return Meaning(f"the tenant {tenant}", by_tenant, _URL_BY_KIND["tenant"](tenant))
+
+
+def _find_event_type(text: str) -> str | None:
+    """Return the known type that a text names in any case, or its pattern of known types."""
+    try:
+        check_event_type_globs([text], field="q", maximum=1)
+    except InvalidInputError:
+        return None
+    known = list(chain(*ctx.run_on_each_node(list_known_types)))
+    if fnmatch.filter(known, text):
+        return text
+    return next((name for name in known if name.lower() == text.lower()), None)
 
 
 def _search_exactly(text: str) -> Sequence[SearchHit]:

@@ -17,16 +17,17 @@ from fencepost.dashboard.ui.filters import filter_to_query_params
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, DeliveryFilter
 from fencepost.deliveries.timeline import SegmentKind, Timeline
+from fencepost.operations.counted import TailCause
 from fencepost.stats.figures import END_TO_END_DURATION_NAME
 
 
-class TailRow(NamedTuple):
-    """A subscription's part of a tail. ``url`` narrows the list to it."""
+class Share(NamedTuple):
+    """A part of what a figure counted. ``url`` lists its deliveries."""
 
     name: str
     total: int
-    state: str | None
-    url: str
+    url: str | None
+    state: str | None = None  # where most of its time went
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,35 +36,47 @@ class TailSummary:
 
     title: str
     total: int
-    rows: Sequence[TailRow]
-
-    @property
-    def others(self) -> int:
-        """The part of all other subscriptions."""
-        return self.total - sum(row.total for row in self.rows)
+    rows: Sequence[Share]
 
 
 def summarize_tail(scope: DeliveryFilter) -> TailSummary | None:
     """Return who is in a list's tail, unless the list has filters that the statistics lack."""
     if scope.counted not in DURATION_STATISTIC_NAMES or scope.min_ms is None:
         return None
-    others = replace(scope, sub=scope.sub[1:], tenant=scope.tenant[1:], since=None, until=None)
-    if others != DeliveryFilter(counted=scope.counted, min_ms=scope.min_ms):
+    if not has_only_filters_of_statistics(replace(scope, min_ms=None)):
         return None
     tail = ops.counted.read_tail(ctx, scope, g.now)
-    names = subscription_names_by_id(
-        {each.subscription_id for each in tail.causes}, with_tenants=not g.actor.tenant
-    )
     segment = presentation.METRIC_LABELS[scope.counted]
     is_end_to_end = scope.counted == END_TO_END_DURATION_NAME
-    rows = []
-    for sub, total, sample in tail.causes:
-        state = _most_common_longest_state(sample) if is_end_to_end else segment
-        narrowed: dict[str, Any] = filter_to_query_params(replace(scope, sub=(sub,)))
-        url = url_for("deliveries.index", **narrowed)
-        rows.append(TailRow(names.get(sub, "A removed subscription"), total, state, url))
+    rows = [
+        row._replace(state=_most_common_longest_state(each.sample) if is_end_to_end else segment)
+        for row, each in zip(name_causes(scope, tail.causes), tail.causes, strict=True)
+    ]
     title = f"{segment.capitalize()}: {presentation.format_duration_ms(scope.min_ms)} or more"
-    return TailSummary(title, tail.total, rows)
+    return TailSummary(title if is_end_to_end else f"{title}, by stages", tail.total, rows)
+
+
+def has_only_filters_of_statistics(scope: DeliveryFilter) -> bool:
+    """Return whether a figure's list has only a period, and at most one subscription and tenant."""
+    others = replace(scope, sub=scope.sub[1:], tenant=scope.tenant[1:], since=None, until=None)
+    return others == DeliveryFilter(counted=scope.counted)
+
+
+def name_causes(scope: DeliveryFilter, causes: Sequence[TailCause]) -> list[Share]:
+    """Name each subscription, and link to its part of a list."""
+    names = subscription_names_by_id(
+        {each.subscription_id for each in causes}, with_tenants=not g.actor.tenant
+    )
+    return [
+        Share(names.get(sub, "A removed subscription"), total, list_url(replace(scope, sub=(sub,))))
+        for sub, total, _ in causes
+    ]
+
+
+def list_url(scope: DeliveryFilter) -> str:
+    """Return the address of the deliveries that match a filter."""
+    params: dict[str, Any] = filter_to_query_params(scope)
+    return url_for("deliveries.index", **params)
 
 
 def _most_common_longest_state(sample: Sequence[Timeline]) -> str | None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Final
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from flask import Flask, g, redirect, request, url_for
 from werkzeug.datastructures import MultiDict
@@ -73,11 +73,14 @@ def time_range_controls(
     any_time: bool,
     last_success: bool,
     typed: Mapping[str, str] | None,
+    automatic: bool = False,
 ) -> TimeRangeControls:
     """Return the controls for the parameters ``from`` and ``to``, or as they were ``typed``."""
     since = since or ""
     until = until or ""
     choices = {"": "any time"} if any_time else {}
+    if automatic:
+        choices[""] = "automatic"
     choices |= {**PRESET_RANGE_LABELS, YESTERDAY_RANGE_CHOICE: "yesterday"}
     if last_success:
         choices[SINCE_LAST_SUCCESS_CHOICE] = "since the last success"
@@ -245,6 +248,5 @@ def _redirect_to_utc_range() -> BaseResponse | None:
     query.append(("from", since))
     if until:
         query.append(("to", until))
-    return redirect(
-        f"{url_for(str(request.endpoint), **view_args)}?{urlencode(query, safe=':')}", 303
-    )
+    path = urlsplit(url_for(str(request.endpoint), **view_args)).path
+    return redirect(f"{path}?{urlencode(query, safe=':')}", 303)

@@ -9,10 +9,11 @@ from flask import Blueprint, Response, g, request
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
+from fencepost.dashboard.charts.retries import summarize_retries
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request
-from fencepost.dashboard.ui import filters, layout
+from fencepost.dashboard.ui import filters, statuses
 from fencepost.dashboard.ui.export import export_deliveries_as_csv
 from fencepost.dashboard.ui.filters import read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_list_and_push_url
@@ -33,8 +34,7 @@ from fencepost.dashboard.ui.unsent import (
     is_only_unsent,
     read_unsent_page,
 )
-from fencepost.dashboard.views.overview import has_no_deliveries
-from fencepost.models import delivery_phase
+from fencepost.dashboard.views.dlq import reasons_not_replayable
 from fencepost.store.history.event_log import EventListFilter
 
 blueprint = Blueprint("deliveries", __name__)
@@ -45,7 +45,6 @@ blueprint = Blueprint("deliveries", __name__)
 @also_in_portal
 def index() -> Response:
     """List deliveries and the events that were not sent, newest first."""
-    default_window = None if is_portal_request() else layout.preferred_time_window()
     search = (understand if is_portal_request() else understand_or_find_similar)(
         read_delivery_filter()
     )
@@ -56,7 +55,6 @@ def index() -> Response:
         current_request_connection(),
         "deliveries.index",
         search,
-        default_window=default_window,
         preserved_params=kept,
     )
     is_empty = not (listing.rows or listing.events)
@@ -68,12 +66,16 @@ def index() -> Response:
         search=search,
         kept={"unsent": kept.get("unsent")},
         tail=summarize_tail(listing.scope),
+        retries=None if is_portal_request() else summarize_retries(listing.scope),
         drawn=DeliveryListRows(listing.rows, nodes, events=listing.events),
-        tabs=filters.delivery_status_tabs(listing.params),
-        has_events=can_list_events(replace(search.scope, state=())),
+        tabs=statuses.list_status_tabs(listing.params),
+        backlog_tabs=statuses.list_backlog_tabs(listing.params),
+        no_state=statuses.NO_STATUS,
+        has_events=can_list_events(
+            replace(search.scope, state=(), phase=None, paused=None, discarded=None)
+        ),
         gone=frozenset(),
         form=filters.FilterBarForm(listing.params),
-        is_new=is_empty and has_no_deliveries(),
         refusal=is_empty
         and search.scope.q
         and ops.sources.explain_refused_event(ctx, search.scope.q),
@@ -102,18 +104,18 @@ def refresh_rows() -> Response:
     unmatched_ids = frozenset(row.id for row, matches in current if not matches)
     nodes = ops.deliveries.nodes_for_list_filter(ctx, scope)
     list_rows = DeliveryListRows(rows, nodes, read_requested_scale(), events)
-    states = [
-        (row.id, row.seq, delivery_phase(row, g.now), row.id in unmatched_ids) for row in rows
-    ]
+    is_dlq = "dlq" in request.args
     fenced_count = 0 if g.actor.tenant else list_rows.count_fenced_writes()
     return render_block_or_304(
         "deliveries/_body.html",
         "rows",
-        version=(states, fenced_count, events),
+        version=(list_rows.version, sorted(unmatched_ids), fenced_count, events),
         drawn=list_rows,
         gone=unmatched_ids,
         params=filters.filter_to_query_params(scope),
         names=name_destinations(rows, events),
+        is_dlq=is_dlq,
+        obstacles=reasons_not_replayable(rows) if is_dlq else None,
     )
 
 

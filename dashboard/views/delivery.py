@@ -404,7 +404,9 @@ def reveal_payload(delivery_id: str) -> Response:
 
 def _offered_action_buttons(details: DetailedDelivery) -> list[actions.ActionButton]:
     possible = actions.buttons_for_delivery(
-        details.delivery, is_sendable=explanation.why_not_sendable(details.about) is None
+        details.delivery,
+        is_sendable=explanation.why_not_sendable(details.about) is None,
+        is_customer=is_portal_request() or g.actor.is_customer,
     )
     if details.about.is_on_hold:
         possible = actions.adapt_to_hold(possible)

@@ -37,12 +37,14 @@ from fencepost.dashboard.ui.htmx import (
     render_list_and_push_url,
 )
 from fencepost.dashboard.ui.lists import (
+    FilterMatchCount,
+    count_matching_deliveries,
     count_rows_since_load,
     read_delivery_list_page,
 )
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.rows import DeliveryListRows
-from fencepost.dashboard.ui.search import understand
+from fencepost.dashboard.ui.search import understand_as_filter
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
@@ -84,7 +86,7 @@ def index() -> Response:
 
 
 def _render_flat_list() -> Response:
-    search = understand(read_delivery_filter())
+    search = understand_as_filter(read_delivery_filter(), is_dlq=True)
     listing = read_delivery_list_page(
         current_request_connection(),
         "dlq.index",
@@ -102,6 +104,7 @@ def _render_flat_list() -> Response:
             listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
         ),
         past=None if listing.rows else read_recent_dlq_activity(),
+        left_out=_count_outside_period(search.scope),
         params=listing.params,
         kept=_SHOW_UNGROUPED_QUERY,
         **_common_template_context(listing.params),
@@ -111,7 +114,7 @@ def _render_flat_list() -> Response:
 
 def _render_grouped_view(group: str) -> Response:
     conn = current_request_connection()
-    search = understand(_read_list_filter())
+    search = understand_as_filter(_read_list_filter(), is_dlq=True)
     list_filter = search.scope
     params = list_filter.to_params()
     read_context = _types_context if group == "type" else _grouped_view_context
@@ -172,9 +175,22 @@ def _filter_context(
             "dlq.index", params, subscription_names_by_id(set(list_filter.sub)), kept
         ),
         "past": read_recent_dlq_activity() if is_empty else None,
+        "left_out": _count_outside_period(list_filter),
         "params": params,
         "kept": kept,
     }
+
+
+def _count_outside_period(list_filter: DeliveryFilter) -> FilterMatchCount:
+    """Count the dead letters that only the period keeps out of the list."""
+    scope = replace(narrow_to_dead_letters(list_filter), since=None, until=None)
+    outside = []
+    if list_filter.since is not None:
+        outside.append(count_matching_deliveries(replace(scope, until=list_filter.since)))
+    if list_filter.until is not None:
+        outside.append(count_matching_deliveries(replace(scope, since=list_filter.until)))
+    count = sum(each.count for each in outside)
+    return FilterMatchCount(count, all(each.is_whole for each in outside))
 
 
 def _read_outlook(
@@ -234,6 +250,7 @@ def refresh_groups() -> Response:
             context["causes"],
             context["healths"],
             context["outlook"],
+            context["left_out"],
             before,
         ),
         **context,

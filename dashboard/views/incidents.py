@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -27,6 +28,8 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData, rows_per_page
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
+from fencepost.deliveries.pagination import Page
+from fencepost.health.incidents import Incident
 from fencepost.health.story import incident_headline
 from fencepost.operations.accounts import MoreThanShownError, count_lacks, read_breakdown
 from fencepost.store.rows import read_database_time
@@ -38,7 +41,24 @@ blueprint = Blueprint("incidents", __name__)
 @requires_role("viewer")
 @also_in_portal
 def index() -> Response:
-    """List incidents, newest first."""
+    """List incidents: the unsettled ones, and then the others, newest first."""
+    context = _read_list_context()
+    url = url_for(".index", **context["chosen"], after=context["after"])
+    return render_list_and_push_url("incidents/list.html", url=url, **context)
+
+
+@blueprint.get("/_f/incidents")
+@requires_role("viewer")
+@also_in_portal
+@coalesce_identical_requests
+def list_region() -> Response:
+    """Refresh the list of incidents."""
+    context = _read_list_context()
+    lasted = [incidents.format_failure_duration(each) for each in context["incidents"]]
+    return render_block_or_304("incidents/list.html", "rows", version=(context, lasted), **context)
+
+
+def _read_list_context() -> dict[str, Any]:
     names = (
         ("sub", "unsettled")
         if is_portal_request()
@@ -51,23 +71,26 @@ def index() -> Response:
     scope = replace(scope, since=None, lasted_to=scope.since)  # also those that began earlier
     cursors = process_services().cursor_codec()
     after = request.args.get("after") or None
-    page = ops.incidents.list_incident_page(
-        ctx,
-        scope,
-        limit=rows_per_page(),
+    read_page = partial(ops.incidents.list_incident_page, ctx, limit=rows_per_page())
+    page = read_page(
+        replace(scope, only=scope.only or "settled"),
         after=cursors.decode(after, scope=fingerprint, field="after"),
     )
+    unsettled: Page[Incident] = Page([], None, None)
+    if not (scope.only or after):
+        unsettled = read_page(replace(scope, only="unsettled"))
+    rows = sorted([*unsettled.rows, *page.rows], key=lambda each: not each.is_open)
     next_cursor = cursors.encode(page.next, scope=fingerprint)
-    return render_list_and_push_url(
-        "incidents/list.html",
-        url=url_for(".index", **filter_params, after=after),
-        chosen=filter_params,
-        incidents=page.rows,
-        lacks=count_lacks(ctx, page.rows, scope.tenant),
-        names=subscription_names_by_id({incident.subscription_id for incident in page.rows}),
-        newest_url=after and url_for(".index", **filter_params),
-        older_url=next_cursor and url_for(".index", **filter_params, after=next_cursor),
-    )
+    return {
+        "chosen": filter_params,
+        "after": after,
+        "incidents": rows,
+        "lacks": count_lacks(ctx, rows, scope.tenant),
+        "names": subscription_names_by_id({incident.subscription_id for incident in rows}),
+        "has_more_unsettled": bool(unsettled.next),
+        "newest_url": after and url_for(".index", **filter_params),
+        "older_url": next_cursor and url_for(".index", **filter_params, after=next_cursor),
+    }
 
 
 @blueprint.get("/_f/nav/incidents")

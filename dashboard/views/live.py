@@ -17,7 +17,7 @@ from flask import Blueprint, Response, current_app, g, request
 from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_hash
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Delivery, Replay, db
-from fencepost.dashboard.live import SseSubscriber, StreamHub
+from fencepost.dashboard.live import TICK_SIGNAL, SseSubscriber, StreamHub
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
@@ -31,6 +31,8 @@ _MAX_TOPICS_PER_STREAM: Final = 16
 _HEARTBEAT_INTERVAL_SECONDS: Final = (
     3.0  # the stream's heartbeats need no query; live.js gives up after missing three
 )
+_MIN_TICK_INTERVAL_SECONDS: Final = 3.0
+_MAX_TICK_INTERVAL_SECONDS: Final = 27.0  # so what only time changes shows within half a minute
 _STREAM_LIFETIME_SECONDS: Final = 13 * 60
 _STREAM_LIFETIME_JITTER_SECONDS: Final = 4 * 60
 _DISCONNECT_CHECK_SECONDS: Final = 1.0
@@ -106,6 +108,8 @@ def _stream_sse_events(
     # The stream's first heartbeat waits a second, by when the thread that polls for changes has
     # read the database clock.
     next_heartbeat_at = time.monotonic() + 1
+    ticked_at = time.monotonic()
+    tick_interval = _MAX_TICK_INTERVAL_SECONDS
     yield "retry: 2000\n\n"
     while time.monotonic() < ends_at:
         seconds_to_heartbeat = max(0.0, next_heartbeat_at - time.monotonic())
@@ -115,9 +119,16 @@ def _stream_sse_events(
         # Send a tenant no SSE event id, since it reveals the database's total transaction count.
         event_id = None if viewer.tenant else update.mark
         for name, data in update.signals.items():
-            yield _format_sse_event(name, data, event_id)
+            if name == TICK_SIGNAL:
+                tick_interval = _MIN_TICK_INTERVAL_SECONDS
+            else:
+                yield _format_sse_event(name, data, event_id)
         if update.is_over:
             break
+        if time.monotonic() >= ticked_at + tick_interval:
+            yield _format_sse_event(TICK_SIGNAL, {}, event_id)
+            ticked_at = time.monotonic()
+            tick_interval = _MAX_TICK_INTERVAL_SECONDS
         if time.monotonic() >= next_heartbeat_at:
             now = hub.estimate_database_time()
             beat = {"now": now.isoformat() if now else None, "build": build}

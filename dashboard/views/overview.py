@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import partial
+from hashlib import sha256
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -18,17 +18,13 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_no_login, requires_role
 from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
-from fencepost.dashboard.charts.retries import (
-    RetryRatesBySubscription,
-    read_top_retrying_subscriptions,
-)
 from fencepost.dashboard.charts.tiles import Tiles
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
 from fencepost.dashboard.db.pools import current_fleet
-from fencepost.dashboard.ui import names
+from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.errors import home_page_path
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -37,9 +33,12 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import NavigationBarData
+from fencepost.dashboard.ui.lists import name_destinations
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
+from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.failing_types import find_failing_types
@@ -78,6 +77,7 @@ from fencepost.store.statistics.trends import list_overdue_deliveries
 blueprint = Blueprint("overview", __name__)
 
 _MAX_OVERDUE_DELIVERY_ROWS: Final = 50
+_MAX_LATEST_DELIVERIES: Final = 6
 _ONE_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 _RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
 _MAX_UNHEALTHY_NAMES_SHOWN: Final = 3
@@ -107,7 +107,7 @@ def index() -> Response:
         **_common_template_context(period),
         **tiles,
         charts=charts,
-        read_retries=partial(_read_retries, period, tiles["overview"]),
+        **_read_latest_deliveries(period),
     )
 
 
@@ -188,17 +188,16 @@ def charts() -> Response:
 @requires_role("viewer")
 @coalesce_identical_requests
 def refresh_tables() -> Response:
-    """Refresh the subscriptions that retry most."""
+    """Refresh the latest deliveries."""
     period = read_period()
-    checksum = ops.statistics.query_nodes_and_merge(
-        ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
-    )
+    latest = _read_latest_deliveries(period)
     return render_block_or_304(
         "overview/index.html",
         "tables",
-        version=(period.query_params(), checksum, _intervals_since_epoch(_ONE_MINUTE)),
-        **_common_template_context(period),
-        read_retries=partial(_read_retries, period),
+        version=(period.region_params(), latest["drawn"].version),
+        period=period,
+        is_empty=not latest["drawn"].deliveries and has_no_deliveries(),
+        **latest,
     )
 
 
@@ -236,16 +235,12 @@ def _metric_tiles_context(
     }
 
 
-def _read_retries(
-    period: StatisticsPageParams, overview: Overview | None = None
-) -> RetryRatesBySubscription:
-    """Return the subscriptions that retry most, reusing the tiles' data if available."""
-    if overview:
-        survey = overview.verdict.survey
-    else:
-        survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
-    figures = overview.figures if overview else None
-    return read_top_retrying_subscriptions(period, survey.ids_worst_first(), figures)
+def _read_latest_deliveries(period: StatisticsPageParams) -> dict[str, Any]:
+    """Load the newest deliveries, however old, unless a person has picked a period."""
+    scope = DeliveryFilter.from_json(period.query_params(seg=None, vs=None))
+    rows = ops.deliveries.list_delivery_page(ctx, scope, limit=_MAX_LATEST_DELIVERIES).rows
+    nodes = ops.deliveries.nodes_for_list_filter(ctx, scope)
+    return {"drawn": DeliveryListRows(rows, nodes), "names": name_destinations(rows, ())}
 
 
 def _intervals_since_epoch(length: timedelta) -> int:
@@ -328,6 +323,7 @@ class Overview:
     keyless: Sequence[MissingEncryptionKeyBacklog]
     refused: Sequence[RefusedRowGroup]
     alerts: Sequence[AlertSummary]
+    open_incidents: int
     # Incidents whose subscription is paused, or has recovered but still misses events, each with
     # that subscription's name. Those that are listed as unhealthy are left out.
     unsettled: Sequence[tuple[str, Incident]] = ()
@@ -341,10 +337,17 @@ class Overview:
         return Tiles(self.period, self.standing, self.figures, self.before, self.census.since)
 
     @property
+    def digest(self) -> str:
+        """A hash for ``live.js``, which changes whenever another part of the page may have."""
+        facts = (self.standing, self.figures, self.open_incidents, self.verdict.status.holds)
+        return sha256(repr(facts).encode()).hexdigest()[:16]
+
+    @property
     def tiles_etag_data(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
-            self.period.query_params(), self.standing, self.figures, self.before,
+            self.period.region_params(), self.digest, self.before,
+            presentation.format_rate(self.tiles.delivered_per_minute),
             self.fenced, self.census, self.workers.alive_or_late_count, self.keyless,
             sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
             self.alerts, self.refused,
@@ -450,6 +453,7 @@ def read_overview(
             for each in alerts()
             if _is_in_view(each, period) and not _is_repetition(each, verdict, shown_ids)
         ),
+        open_incidents=ops.incidents.count_open_incidents(ctx),
         unsettled=_paused_or_unreplayed_incidents(period, listed.values()),
         is_bound=is_bound,
         is_partial=bool(fleet.sorted_omitted_node_names()),
@@ -561,9 +565,9 @@ class AlertLink:
 
 
 _PAGE_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
-    AlertKind.DLQ_GROWING: AlertLink("Dead letters", "dlq.index", {"from": "-1h"}),
+    AlertKind.DLQ_GROWING: AlertLink("Dead letters", "dlq.index"),
     AlertKind.RETRIES_HIGH: AlertLink(
-        "Retry rates", "subscriptions.index", {"sort": "retry_rate", "from": "-15m"}
+        "Causes", "deliveries.index", {"counted": "retried", "from": "-15m"}
     ),
     AlertKind.QUEUE_OLD: AlertLink("Oldest waiting", "overview.longest_waiting", {"live": "1"}),
     AlertKind.SUBSCRIPTION_FAILING: AlertLink("Incidents", "incidents.index", {"unsettled": "1"}),

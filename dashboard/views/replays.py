@@ -11,18 +11,17 @@ from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, g, redirect, request
-from sqlalchemy import select
 from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import bulk_pages, names, replay_choice, window
 from fencepost.dashboard.ui.filters import read_bulk_action_scope, read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
+from fencepost.dashboard.ui.lacking import read_lacking
 from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import format_estimated_duration
@@ -30,7 +29,7 @@ from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids, parse_time_bound
 from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import HealthStatus
-from fencepost.models import Replay
+from fencepost.models import Delivery, Replay
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.sending import bulk
 from fencepost.store.statistics.endpoints import read_failure_streaks
@@ -54,6 +53,19 @@ _PORTAL_SKIP_REASON_LABELS: Final = {
 @requires_role("viewer")
 def index() -> Response:
     """List replays, newest first."""
+    return render_page_or_fragment("replays/list.html", **_read_list_context())
+
+
+@blueprint.get("/_f/replays")
+@also_in_portal
+@requires_role("viewer")
+def list_region() -> Response:
+    """Refresh the list of replays."""
+    context = _read_list_context()
+    return render_block_or_304("replays/list.html", "rows", version=context, **context)
+
+
+def _read_list_context() -> dict[str, Any]:
     cursors = process_services().cursor_codec()
     page = ops.bulk.list_started_actions(
         ctx,
@@ -65,13 +77,12 @@ def index() -> Response:
             request.args.get("before") or None, scope=_PAGE_CURSOR_SCOPE, field="before"
         ),
     )
-    return render_page_or_fragment(
-        "replays/list.html",
-        rows=page.rows,
-        words={row.id: bulk_pages.describe_covered_deliveries(row) for row in page.rows},
-        next=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
-        prev=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
-    )
+    return {
+        "rows": page.rows,
+        "words": {row.id: bulk_pages.describe_covered_deliveries(row) for row in page.rows},
+        "next": cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
+        "prev": cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
+    }
 
 
 @blueprint.post("/replays")
@@ -79,11 +90,10 @@ def index() -> Response:
 def draft() -> BaseResponse:
     """Draft a bulk replay and ask for confirmation."""
     scope = read_bulk_action_scope(request.form)
-    if (
-        "choose" in request.form
-        and scope.is_sorted_by_dlq_time
-        and not (scope.id or scope.discarded)
-    ):
+    is_our_form = "choose" in request.form
+    if is_our_form and scope.id:
+        return redirect(replay_choice.draft_choice_of_selection(scope), 303)
+    if is_our_form and scope.is_sorted_by_dlq_time and not scope.discarded:
         return redirect(replay_choice.draft_choice_of_list(scope), 303)
     return bulk_pages.redirect_to_draft(ops.bulk.draft_replay(ctx, scope, may_leave_out=True))
 
@@ -315,6 +325,7 @@ def _render_replay_page(
         ordered=sorted(names[id_] for id_ in ordered - paused),
         may_be_filtered=any(map(_is_filtered_backfill, choice.chosen)),
         estimate=estimate,
+        read_lacking=partial(read_lacking, replay) if choice.is_of_endpoints else None,
         **_period_of_draft(replay, choice.kinds),
     )
 
@@ -364,16 +375,8 @@ def _read_first_replay_failures(replay: Replay) -> Sequence[Delivery]:
     """Load the first deliveries that failed in a replay, in their current state."""
     if not replay.first_failures:
         return []
-    position_by_id: dict[UUID, int] = {
-        id_: position for position, id_ in enumerate(replay.first_failures)
-    }
-    query = select(Delivery).where(Delivery.id.in_(position_by_id))
-    node_results = ops.bulk.run_on_action_nodes(
-        ctx, replay, lambda _: db.session.scalars(query).all()
-    )
-    return sorted(
-        (row for rows in node_results for row in rows), key=lambda row: position_by_id[row.id]
-    )
+    found = ops.deliveries.reload_and_match_filter(ctx, DeliveryFilter(), replay.first_failures)
+    return [row for row, _ in found]
 
 
 def _parse_rate_per_second(text: str) -> float | None:

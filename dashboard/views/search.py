@@ -7,8 +7,8 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.search import search_everything, url_of
-from fencepost.deliveries.filters import MAX_SEARCH_TEXT_LENGTH
+from fencepost.dashboard.ui.search import list_meanings, search_everything, url_of
+from fencepost.deliveries.filters import MAX_SEARCH_TEXT_LENGTH, DeliveryFilter
 
 blueprint = Blueprint("search", __name__)
 
@@ -18,7 +18,7 @@ _MAX_PASTED_LENGTH = 2_000
 @blueprint.get("/search")
 @requires_role("viewer")
 def index() -> BaseResponse:
-    """Redirect to the only result of a complete search. References and keys lead to the log."""
+    """Redirect to the only result of a complete search. Whatever has rows leads to the log."""
     pasted = request.args.get("q", "")[:_MAX_PASTED_LENGTH]
     text = " ".join("".join(each if each.isprintable() else " " for each in pasted).split())
     results = search_everything(text)
@@ -28,9 +28,10 @@ def index() -> BaseResponse:
     )
     start = request.args.get("start") or None
     is_partial = start or results.next_event or results.has_more_names or may_be_on_away_node
+    q = text[:MAX_SEARCH_TEXT_LENGTH] or None
     if len(hits) == 1 and not (results.types or is_partial):
         (hit,) = hits
-        if hit.kind != "event" or hit.id[:8] in text.lower():
+        is_by_key = hit.kind == "event" and hit.id[:8] not in text.lower()
+        if not (is_by_key or hit.kind == "tenant" or list_meanings(DeliveryFilter(q=q))):
             return redirect(url_of(hit), 303)
-    q = text[:MAX_SEARCH_TEXT_LENGTH] or None
     return redirect(url_for("deliveries.index", q=q, start=start), 303)

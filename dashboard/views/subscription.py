@@ -14,6 +14,7 @@ from fencepost import models
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
+from fencepost.dashboard.charts.retries import read_retry_causes
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.charts.tiles import Tiles
 from fencepost.dashboard.context import ctx
@@ -34,6 +35,7 @@ from fencepost.dashboard.ui.names import (
 )
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
 from fencepost.dashboard.ui.presentation import format_time_to_minute
+from fencepost.dashboard.ui.replay_choice import ANY_TIME
 from fencepost.dashboard.ui.revealing import (
     describe_last_attempt,
     endpoint_url_if_admin,
@@ -42,6 +44,7 @@ from fencepost.dashboard.ui.revealing import (
     read_response_if_permitted,
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows
+from fencepost.dashboard.ui.scope import read_scope
 from fencepost.dashboard.views.subscriptions import blueprint, fill_in_missing_health
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
@@ -53,7 +56,7 @@ from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Delivery, Subscription
 from fencepost.operations.fleet.health import find_unreachable_tenants
-from fencepost.stats.figures import DeliveryMetrics
+from fencepost.stats.figures import HOUR, DeliveryMetrics, TimeWindow
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import (
     has_valid_old_secrets,
@@ -174,10 +177,11 @@ def lists_region(subscription_id: str) -> Response:
     context = read_detail_tab_context(
         page_context["id"], page_context["period"], page_context["tab"]
     )
-    newest = [(row.id, row.seq) for row in context.get("rows", ())]
+    newest = context["drawn"].version if "drawn" in context else None
     stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
     version = (
         context.get("answers"),
+        context.get("retries"),
         newest,
         stages,
         page_context["params"],
@@ -195,18 +199,18 @@ def _detail_page_context(subscription_id: str) -> dict[str, Any]:
     tab = None if is_portal_request() else read_enum_query_param("tab", DETAIL_PAGE_TABS)
 
     def query_params(**overrides: str | None) -> dict[str, Any]:
-        all_params = period.query_params(**{"sub": None, "tab": tab, **overrides})
-        return {
-            name: value
-            for name, value in all_params.items()
-            if (name, value) != ("tab", DETAIL_PAGE_TABS[0])
-        }
+        scope = {"sub": read_scope().get("sub"), "tab": None if tab == DETAIL_PAGE_TABS[0] else tab}
+        return period.query_params(**scope | overrides)
 
     def detail_page_url(**overrides: str | None) -> str:
-        return url_for(".show", subscription_id=id_, **query_params(**overrides))
+        if overrides.get("tab") == DETAIL_PAGE_TABS[0]:
+            overrides["tab"] = None
+        params: dict[str, Any] = {"from": None} | query_params(**overrides)
+        return url_for(".show", subscription_id=id_, **params)
 
     context = {"id": id_, "period": period, "tab": tab, "tabs": DETAIL_PAGE_TABS}
-    return context | {"params": query_params(), "link": detail_page_url, **CHART_TEMPLATE_CONTEXT}
+    params = query_params(auto=period.region_params().get("auto"))
+    return context | {"params": params, "link": detail_page_url, **CHART_TEMPLATE_CONTEXT}
 
 
 def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
@@ -311,9 +315,12 @@ def read_detail_tab_context(
         rows = ops.deliveries.list_delivery_page(
             ctx, list_filter, limit=_MAX_RECENT_DELIVERIES
         ).rows
+        if is_portal_request():
+            context["retries"] = read_retry_causes(period.filter_of_figure("retried"))
         return context | {"rows": rows, "drawn": DeliveryListRows(rows)}
+    window = TimeWindow(ANY_TIME, g.now + HOUR) if period.is_automatic else period.window
     samples = ops.statistics.make_node_query_runner(ctx)(
-        lambda node: endpoints.count_by_http_status(node, id_, period.window)
+        lambda node: endpoints.count_by_http_status(node, id_, window)
     )
     sizes = [sum(each.count for each in sample) for sample in samples]
     return context | {

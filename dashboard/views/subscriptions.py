@@ -89,6 +89,7 @@ def _operator_list_context() -> dict[str, Any]:
 
     context: dict[str, Any] = {
         "period": period, "link": list_url, "sort": sort, "state": state, "here": list_url(),
+        "region": list_url(auto=period.region_params().get("auto")),
         "q": name, "prev": None, "next": None, **CHART_TEMPLATE_CONTEXT,
     }  # fmt: skip
     if sort != NEWEST_FIRST_SORT:

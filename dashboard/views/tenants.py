@@ -185,7 +185,7 @@ def refresh_page(tenant: str) -> Response:
 
 def _read_tenant_page_context(id_: str) -> dict[str, Any]:
     tenant = ops.tenants.read_tenant(ctx, id_)
-    period = replace(read_period(), tenant=id_, sub=None)
+    period = replace(read_period(tenant=id_), sub=None)
     # Query all nodes, not just the one that has the tenant's events: while that node is down, this
     # page must still load, so that an operator can pause the tenant.
     reads = ops.statistics.QueryBatch(ctx)

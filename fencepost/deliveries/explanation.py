@@ -190,7 +190,7 @@ def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tupl
     if reason.startswith("discarded"):
         note = reason.removeprefix("discarded").removeprefix(": ")
         state = f"An operator discarded it{_after_colon(note)}."
-        return state, "Nothing more: it is not sent again, and bulk replays skip it."
+        return state, "Nothing more, unless an operator selects and replays it."
     last_outcome = delivery.last_status or delivery.last_error
     outcome = (
         f" (last outcome: {last_outcome})" if last_outcome and str(last_outcome) != reason else ""

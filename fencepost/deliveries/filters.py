@@ -79,6 +79,7 @@ class DeliveryFilter:
     until: datetime | timedelta | None = None
     code: tuple[StatusCodeRange, ...] = ()
     err: tuple[ErrorClass, ...] = ()
+    failed_with: tuple[StatusCodeRange | ErrorClass, ...] = ()
     min_attempts: int | None = None
     max_attempts: int | None = None
     min_ms: int | None = None
@@ -92,6 +93,7 @@ class DeliveryFilter:
     worker: str | None = None
     fenced: bool | None = None
     discarded: bool | None = None
+    paused: bool | None = None
     counted: str | None = None
     is_bound: bool = field(default=False, compare=False)  # the caller sees only one tenant
 
@@ -190,6 +192,11 @@ class DeliveryFilter:
     def fingerprint(self) -> str:
         """Return a short hash that ties cursors to this filter."""
         return _short_hash(json.dumps(self.to_params(), separators=(",", ":")))
+
+    @property
+    def retry_causes(self) -> tuple[StatusCodeRange | ErrorClass, ...]:
+        """``failed_with``, if it narrows the retries that ``counted`` selects."""
+        return self.failed_with if self.counted == "retried" else ()
 
     @property
     def is_sorted_by_dlq_time(self) -> bool:
@@ -332,6 +339,18 @@ def parse_status_ranges(name: str, texts: Iterable[str]) -> tuple[StatusCodeRang
     return _parse_sorted_unique(
         texts, lambda text: _parsed_value_or_raise(name, _parse_status_range(text), expected)
     )
+
+
+def parse_failures(name: str, texts: Iterable[str]) -> tuple[StatusCodeRange | ErrorClass, ...]:
+    """Parse statuses and error classes."""
+
+    def parse(text: str) -> StatusCodeRange | ErrorClass:
+        error = next((each for each in ErrorClass if each == text), None)
+        status = None if text == "none" else _parse_status_range(text)
+        expected = "a status such as 503 or 5xx, or an error class such as timeout"
+        return _parsed_value_or_raise(name, error or status, expected)
+
+    return tuple(sorted(set(map(parse, texts)), key=str))
 
 
 def _parse_status_range(text: str) -> StatusCodeRange | None:
@@ -557,6 +576,17 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             is_repeatable=True,
         ),
         FilterParameter(
+            "failed_with",
+            parse_failures,
+            "STATUS|CLASS",
+            "failed with",
+            "the status or error class of any failed attempt, also if a later one succeeded",
+            is_repeatable=True,
+            needs_scan=True,
+            is_in_portal=True,
+            since="0132",
+        ),
+        FilterParameter(
             "min_attempts",
             parse_non_negative_int,
             "N",
@@ -637,6 +667,16 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             is_for_dlq=False,
         ),
         FilterParameter(
+            "paused",
+            parse_0_or_1_as_bool,
+            "0|1",
+            "paused",
+            "whether its subscription or tenant is paused",
+            needs_scan=True,
+            is_for_dlq=False,
+            since="0132",
+        ),
+        FilterParameter(
             "counted",
             partial(_parse_choice, FILTERABLE_STATISTIC_NAMES),
             "FIGURE",
@@ -644,6 +684,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "a figure that counted it between from and to, such as delivered or in_flight",
             needs_scan=True,
             is_for_dlq=False,
+            is_in_portal=True,
         ),
     )
 }

@@ -43,6 +43,13 @@ class Problem:
     since: datetime | None = None
     message: str | None = None
     example_id: UUID | None = None
+    status: int | None = None  # of the latest failure
+
+    @property
+    def reason_with_status(self) -> str:
+        """Its reason, or the status that says the same more exactly."""
+        is_by_status = self.status and self.reason.code in {"http_4xx", "http_5xx"}
+        return f"the endpoint answers {self.status}" if is_by_status else self.reason.detail
 
     @property
     def detail(self) -> str:
@@ -66,13 +73,14 @@ class IncidentSummary(NamedTuple):
     failed: int
     delivered: int
     dead: int
+    status: int | None = None
 
     @property
     def cause_as_problem(self) -> Problem:
         """The cause of the failures, or just "failed" if the endpoint is recovering."""
         if self.health == HealthStatus.RECOVERING:
             return Problem(REASON_BY_CODE["failed"])
-        return Problem(reason_for_code(self.cause), self.since, None, self.example_id)
+        return Problem(reason_for_code(self.cause), self.since, None, self.example_id, self.status)
 
 
 class SubscriptionHealthFacts(NamedTuple):

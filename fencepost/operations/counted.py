@@ -1,4 +1,4 @@
-"""What is behind a figure: its deliveries, and who is in the tail of a percentile."""
+"""What is behind a figure: its deliveries, and who has most of a tail or of the retries."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import DeliveryFilter, to_absolute_time
+from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange, to_absolute_time
 from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.timeline import Timeline
+from fencepost.models import ErrorClass
 from fencepost.operations.context import OperationContext
 from fencepost.operations.statistics import QueryBatch, make_node_query_runner
 from fencepost.stats.counted import (
@@ -29,12 +30,21 @@ from fencepost.stats.counted import (
     take_latest,
     take_worst,
 )
-from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, END_TO_END_DURATION_NAME, TimeWindow
+from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
+    END_TO_END_DURATION_NAME,
+    DeliveryMetrics,
+    TimeWindow,
+)
 from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.statistics import counted
-from fencepost.store.statistics.figures import read_metrics_by_subscription, read_rolled_up_until
+from fencepost.store.statistics.figures import (
+    read_counters_and_histograms,
+    read_metrics_by_subscription,
+    read_rolled_up_until,
+)
 
 MAX_DELIVERIES_LOOKED_UP = 250
 MAX_DAYS_SEARCHED = 31
@@ -53,7 +63,7 @@ class TailCause(NamedTuple):
 
 
 class Tail(NamedTuple):
-    """How many durations reach a percentile, and the subscriptions that have most of them."""
+    """How many retries or slow durations there are, and the subscriptions with most of them."""
 
     total: int
     causes: Sequence[TailCause]
@@ -74,7 +84,7 @@ def find_counted(ctx: OperationContext, scope: DeliveryFilter, now: datetime) ->
 
 
 def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Tail:
-    """Return who has the durations of ``scope.counted`` that reach ``scope.min_ms``.
+    """Return who has the retries, or the durations from ``scope.min_ms`` up, of ``scope.counted``.
 
     The search reads the rollups of the worst days, and of their worst minutes and hours. If those
     are not all, they only supply the candidates, which are then counted over the whole window.
@@ -97,8 +107,27 @@ def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Ta
     return Tail(max(in_all, totals.total()), causes)
 
 
+def count_retries_by_cause(
+    ctx: OperationContext, scope: DeliveryFilter, now: datetime, metrics: DeliveryMetrics | None
+) -> tuple[int, Counter[StatusCodeRange | ErrorClass]]:
+    """Count the retries of a filter, in all and by cause. Pass its ``metrics`` if loaded."""
+    figure = _figure_of(ctx, scope, now)
+    if metrics is None:
+        metrics = QueryBatch(ctx, figure.tenant).add_query(
+            read_counters_and_histograms,
+            figure.window,
+            figure.sub,
+            of=figure.measures,
+            tenant=figure.tenant,
+        )()
+    if figure.retry_causes:
+        cells = {cell: count for cell, count in metrics.cells.items() if figure.has_cell(cell)}
+        metrics = DeliveryMetrics(cells=cells)
+    return figure.count_in(metrics), metrics.retries_by_cause
+
+
 def _figure_of(
-    ctx: OperationContext, scope: DeliveryFilter, now: datetime, first_bucket: int
+    ctx: OperationContext, scope: DeliveryFilter, now: datetime, first_bucket: int = 0
 ) -> Figure:
     """Several subscriptions or tenants are searched as if there were no such filter."""
     name = str(scope.counted)
@@ -109,6 +138,7 @@ def _figure_of(
         sub=scope.sub[0] if len(scope.sub) == 1 else None,
         tenant=scope.tenant[0] if len(scope.tenant) == 1 else ctx.caller.tenant,
         first_bucket=first_bucket if name in DURATION_KINDS_IN_SEGMENT else 0,
+        retry_causes=scope.retry_causes,
     )
 
 
@@ -139,16 +169,10 @@ def _count_in_whole_window(
     ctx: OperationContext, figure: Figure, partial_totals: Counter[UUID]
 ) -> Counter[UUID]:
     candidates = [sub for sub, _ in partial_totals.most_common(MAX_CAUSES * _CANDIDATES_PER_CAUSE)]
-    kinds = DURATION_KINDS_IN_SEGMENT[figure.name]
     metrics = QueryBatch(ctx).add_query(
-        read_metrics_by_subscription, figure.window, candidates, of=kinds
+        read_metrics_by_subscription, figure.window, candidates, of=figure.measures
     )()
-    return Counter(
-        {
-            sub: each.duration_histogram(*kinds).count_from(figure.first_bucket)
-            for sub, each in metrics.items()
-        }
-    )
+    return Counter({sub: figure.count_in(each) for sub, each in metrics.items()})
 
 
 def _sample(places: Sequence[CountedPlace]) -> list[CountedPlace]:

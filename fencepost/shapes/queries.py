@@ -53,6 +53,8 @@ Bound: TypeAlias = Annotated[
     ),
 ]
 
+_FAILURE_PATTERN = filters.STATUS_RANGE_PATTERN.replace("none", "|".join(ErrorClass))
+
 Range = TypedDict("Range", {"from": Bound, "to": Bound}, total=False)
 """``from`` is inclusive, ``to`` is not."""
 
@@ -79,6 +81,10 @@ class DeadTraits(TypedDict, total=False):
     err: Annotated[
         Many[Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]],
         Meta(description="error class of the last failure"),
+    ]
+    failed_with: Annotated[
+        Many[Annotated[str, Meta(pattern=_FAILURE_PATTERN, examples=["503", "timeout"])]],
+        Meta(description="status or error class of any failed attempt, also before a success"),
     ]
     min_attempts: Attempts
     max_attempts: Attempts
@@ -112,6 +118,7 @@ class DeliveryTraits(DeadTraits, total=False):
     state: Many[Annotated[str, Meta(extra_json_schema={"enum": [*map(str.lower, State), *State]})]]
     phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
     discarded: Annotated[Flag, Meta(description="whether the delivery was discarded")]
+    paused: Annotated[Flag, Meta(description="whether its subscription or tenant is paused")]
     counted: Annotated[
         str,
         Meta(

@@ -12,12 +12,17 @@ from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 from uuid import UUID
 
+from fencepost.deliveries.filters import StatusCodeRange
+from fencepost.models import ErrorClass
 from fencepost.stats.figures import (
     BUCKETS_PER_DURATION_KIND,
     CELLS_OF_DEATHS_WITHOUT_FAILURE,
     DURATION_KINDS_IN_SEGMENT,
     HOUR,
+    RETRY_CAUSES,
+    DeliveryMetrics,
     TimeWindow,
+    cells_of_retry_cause,
 )
 from fencepost.stats.histograms import OVERFLOW_BUCKET, shortest_ms_of_bucket
 
@@ -31,6 +36,7 @@ class Figure:
     sub: UUID | None
     tenant: str | None
     first_bucket: int = 0
+    retry_causes: Sequence[StatusCodeRange | ErrorClass] = ()  # it counts only retries after these
 
     @property
     def shortest_ms(self) -> float:
@@ -42,9 +48,26 @@ class Figure:
         """The cells of a rollup that add to it."""
         if self.name == "failed":
             return [CELLS_OF_DEATHS_WITHOUT_FAILURE]
+        if self.retry_causes:
+            return [cells_of_retry_cause(each) for each in self.retry_causes]
         kinds = DURATION_KINDS_IN_SEGMENT.get(self.name, ())
         starts = (kind * BUCKETS_PER_DURATION_KIND for kind in kinds)
         return [range(start + self.first_bucket, start + OVERFLOW_BUCKET + 1) for start in starts]
+
+    @property
+    def measures(self) -> Sequence[int]:
+        """What ``count_in`` needs of the rollups."""
+        return DURATION_KINDS_IN_SEGMENT.get(self.name, (RETRY_CAUSES,))
+
+    def count_in(self, metrics: DeliveryMetrics) -> int:
+        """Return how many retries or durations it counts in these statistics."""
+        if not self.cells:
+            return metrics.retries
+        return sum(metrics.cells.get(cell, 0) for cells in self.cells for cell in cells)
+
+    def has_cell(self, cell: int) -> bool:
+        """Return whether a cell adds to it."""
+        return any(cell in each for each in self.cells)
 
 
 class CountedPlace(NamedTuple):

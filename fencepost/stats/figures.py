@@ -12,14 +12,15 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, Self
 from uuid import UUID
 
+from fencepost.deliveries.filters import StatusCodeRange
 from fencepost.deliveries.states import State
 from fencepost.deliveries.timeline import KEPT_BACK_REASONS, SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 
 # A rollup (one period's statistics) has numbered counters, called cells: one for each kind of
-# duration (measure) and histogram bucket, and one for each DLQ reason. Cell numbers are stored, so
-# never change their meaning; add new numbers at the end.
+# duration (measure) and histogram bucket, one for each DLQ reason, and one for each cause of
+# retries. Cell numbers are stored, so never change their meaning; add new numbers at the end.
 
 BUCKETS_PER_DURATION_KIND: Final = OVERFLOW_BUCKET + 1
 """A duration is counted in cell ``measure * BUCKETS_PER_DURATION_KIND + bucket``.
@@ -93,6 +94,13 @@ COUNTER_ID_BY_DLQ_REASON: Final = MappingProxyType(
 )
 """Cell numbers of the errors that send a delivery to the DLQ."""
 
+RETRY_CAUSES: Final = 100
+"""The measure whose buckets count retries by the failure before them.
+
+A bucket is that failure's HTTP status or, if it has none, the cell number of its error class.
+Workers before 0.8.0 counted no causes.
+"""
+
 FIRST_INTERNAL_EVENT_COUNTER_ID: Final = 1000 * BUCKETS_PER_DURATION_KIND
 """The first of four cells that count attempts for Fencepost's own alerts and notices.
 
@@ -129,6 +137,18 @@ CELLS_OF_DEATHS_WITHOUT_FAILURE: Final = range(
     COUNTER_ID_BY_DLQ_REASON[ErrorClass.CRASH_LOOP],
     COUNTER_ID_BY_DLQ_REASON[ErrorClass.LOCAL_ERROR] + 1,
 )
+
+
+_ERROR_BY_COUNTER_ID: Final = {number: error for error, number in COUNTER_ID_BY_DLQ_REASON.items()}
+
+
+def cells_of_retry_cause(cause: StatusCodeRange | ErrorClass) -> range:
+    """Return the cells of the retries after these statuses, or after an error without one."""
+    start = RETRY_CAUSES * BUCKETS_PER_DURATION_KIND
+    if isinstance(cause, StatusCodeRange):
+        return range(start + cause.low, start + cause.high + 1)
+    cell = start + COUNTER_ID_BY_DLQ_REASON[cause]
+    return range(cell, cell + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,13 +244,22 @@ class DeliveryMetrics:
     @property
     def dead_letters_by_reason(self) -> Mapping[str, int]:
         """DLQ entries by error class, most frequent first."""
-        names = {number: str(reason) for reason, number in COUNTER_ID_BY_DLQ_REASON.items()}
         counts = {
-            names.get(cell, "other"): count
+            str(_ERROR_BY_COUNTER_ID.get(cell, "other")): count
             for cell, count in self.cells.items()
             if cell < BUCKETS_PER_DURATION_KIND
         }
         return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
+
+    @property
+    def retries_by_cause(self) -> Counter[StatusCodeRange | ErrorClass]:
+        """The retries whose cause is known. Needs the measure ``RETRY_CAUSES``."""
+        causes = Counter[StatusCodeRange | ErrorClass]()
+        for cell, count in sorted(self.cells.items()):
+            measure, bucket = divmod(cell, BUCKETS_PER_DURATION_KIND)
+            if measure == RETRY_CAUSES and bucket != OTHER_DLQ_REASON_COUNTER_ID:
+                causes[_ERROR_BY_COUNTER_ID.get(bucket) or StatusCodeRange(bucket, bucket)] = count
+        return causes
 
     def duration_histogram(self, *measures: DurationKind) -> Histogram:
         """Return the combined histogram of the given kinds of duration."""

@@ -76,10 +76,6 @@ class Histogram:
         """The number of durations counted."""
         return sum(self.counts.values())
 
-    def count_from(self, first_bucket: int) -> int:
-        """Return the number of durations in this bucket and above."""
-        return sum(count for bucket, count in self.counts.items() if bucket >= first_bucket)
-
     def percentile(self, fraction: float) -> float | None:
         """Return the nearest-rank percentile in milliseconds, or None without data."""
         return next(iter(self.percentiles(fraction)), None)

@@ -95,11 +95,16 @@ AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
     AND ({is_brought_forward(e)}) IS NOT TRUE
   ORDER BY e.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED'
 
--- name: has_earlier_outcome(row)
-(SELECT true FROM webhook_delivery_attempts e
+-- name: earlier_outcome(row)
+-- The outcome e before the attempt that this trail row ends. If that attempt is a retry, this is its cause.
+(SELECT * FROM webhook_delivery_attempts e
   WHERE e.delivery_id = {row}.delivery_id AND e.seq < {row}.seq - 1
     AND e.state IN ('FAILED', 'LEASE_EXPIRED', 'DELIVERED') AND ({is_local_error(e)}) IS NOT TRUE
-  LIMIT 1) IS TRUE
+  ORDER BY e.seq DESC LIMIT 1) e
+
+-- name: error_of_outcome
+-- The error class of trail row e, or NULL unless it is a failure.
+CASE e.state WHEN 'LEASE_EXPIRED' THEN 'lease_expired' WHEN 'FAILED' THEN e.detail ->> 'class' END
 
 -- name: trail_rows
 -- Each trail row a of delivery d. OFFSET 0 keeps conditions on their time from the BRIN index,
@@ -132,6 +137,10 @@ n.paused_reason IS NOT NULL
 
 -- name: is_sending_paused
 (s.state = 'paused' OR {has_paused_tenant})
+
+-- name: is_subscription_paused(sub)
+-- Also false for a removed subscription, whose deliveries are about to end.
+(SELECT {is_sending_paused} FROM webhook_subscriptions s WHERE s.id = {sub} AND s.removed_at IS NULL) IS TRUE
 
 -- name: has_unfinished_test
 (SELECT true FROM webhook_deliveries d

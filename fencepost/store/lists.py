@@ -22,6 +22,7 @@ from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import UNDER_LEASE, WAITING, Phase, State
 from fencepost.deliveries.timeline import KEPT_BACK_REASONS, SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
+from fencepost.models import ErrorClass
 from fencepost.store.health import account_conditions
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import read_database_time
@@ -142,7 +143,20 @@ def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWi
             sql.SQL(_SQL.http_5xx_or_token_error_condition),
             {"f_answered": scope.must_5xx_have_status},
         )
+    if scope.failed_with and not scope.retry_causes:
+        failure = _is_one_of_failures(scope.failed_with)
+        yield sql.SQL(_SQL.failed_with_condition).format(failure=failure), {}
     yield from _attempt_and_duration_conditions(scope)
+
+
+def _is_one_of_failures(failures: Sequence[StatusCodeRange | ErrorClass]) -> sql.Composable:
+    """Return the condition that trail row ``e`` is such a failure."""
+    return sql.SQL(" OR ").join(
+        sql.SQL(_SQL.is_failure_with_status).format(low=each.low, high=each.high)
+        if isinstance(each, StatusCodeRange)
+        else sql.SQL(_SQL.is_failure_with_error).format(error=str(each))
+        for each in failures
+    )
 
 
 def _attempt_and_duration_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
@@ -178,6 +192,8 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
     if scope.discarded is not None:
         condition = _SQL.is_discarded if scope.discarded else _SQL.is_not_discarded
         yield sql.SQL(condition), {}
+    if scope.paused is not None:
+        yield sql.SQL(_SQL.paused_condition), {"f_paused": scope.paused}
 
 
 def _account_condition(scope: DeliveryFilter) -> sql.Composable:
@@ -231,14 +247,19 @@ def _counted_in_rollup_conditions(
     params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
     yield (
         sql.SQL(_SQL.is_counted_in_statistic).format(
-            statistic_condition=counted_in_statistic_sql(statistic)
+            statistic_condition=counted_in_statistic_sql(statistic, scope.retry_causes)
         ),
         params,
     )
 
 
-def counted_in_statistic_sql(statistic: str) -> sql.Composable:
+def counted_in_statistic_sql(
+    statistic: str, retry_causes: Sequence[StatusCodeRange | ErrorClass] = ()
+) -> sql.Composable:
     """Return the condition under which a statistic counts the trail row ``a``."""
+    if statistic == "retried":
+        cause = _is_one_of_failures(retry_causes) if retry_causes else sql.SQL(_SQL.no_condition)
+        return sql.SQL(_SQL.is_counted_as_retried).format(cause=cause)
     if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
         return sql.SQL(getattr(_SQL, f"is_counted_as_{statistic}"))
     is_kept_back = statistic == SegmentKind.KEPT_BACK

@@ -79,6 +79,16 @@ d.last_error = ANY (%(f_err)s)
 -- The error token_unavailable is stored as http_5xx without a status, so the status tells the two errors apart.
 (d.last_error <> 'http_5xx' OR CASE WHEN %(f_answered)s THEN d.last_status IS NOT NULL ELSE d.last_status IS NULL END)
 
+-- name: failed_with_condition
+{is_not_first_attempt_success}
+AND (SELECT true FROM webhook_delivery_attempts e WHERE e.delivery_id = d.id AND ({failure}) LIMIT 1) IS TRUE
+
+-- name: is_failure_with_status
+e.state = 'FAILED' AND e.http_status_code BETWEEN {low} AND {high}
+
+-- name: is_failure_with_error
+{error_of_outcome} = {error}
+
 -- name: min_attempts_condition
 d.attempt_count >= %(f_min_attempts)s
 
@@ -145,7 +155,7 @@ a.state = 'REPLAYED' AND ({is_brought_forward(a)}) IS NOT TRUE
 
 -- name: is_counted_as_retried
 b.state = 'ATTEMPTED' AND b.detail ->> 'attempt' <> '1' AND ({is_local_error(a)}) IS NOT TRUE
-AND {ends_no_replay(a)} AND {has_earlier_outcome(a)}
+AND {ends_no_replay(a)} AND (SELECT {cause} FROM {earlier_outcome(a)}) IS TRUE
 
 -- name: is_counted_as_expired
 a.state = 'LEASE_EXPIRED'
@@ -192,6 +202,9 @@ d.discarded_at IS NOT NULL
 
 -- name: is_not_discarded
 d.discarded_at IS NULL
+
+-- name: paused_condition
+({is_subscription_paused(d.subscription_id)}) = %(f_paused)s
 
 -- name: first_page_keyset
 true

@@ -212,6 +212,7 @@ CREATE TABLE webhook_incident_progress (
 WITH (fillfactor='10');
 ALTER TABLE ONLY webhook_incident_progress
     ADD CONSTRAINT webhook_incident_progress_pkey PRIMARY KEY (is_only_row);
+GRANT SELECT ON TABLE webhook_incident_progress TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_incident_progress TO fencepost_worker;
 GRANT UPDATE (upto, pending, begun_at)
     ON TABLE webhook_incident_progress TO fencepost_worker;

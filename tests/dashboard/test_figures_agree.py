@@ -12,7 +12,6 @@ from uuid import UUID
 
 import pytest
 
-from fencepost.dashboard.charts.panels import MIN_PERCENTILE_SAMPLES
 from fencepost.dashboard.ui import presentation
 from fencepost.stats.figures import TimeWindow
 from fencepost.stats.histograms import FIRST_BUCKET_MAX_MS, MAX_RELATIVE_ERROR
@@ -177,7 +176,7 @@ def check_charts(page, told):
     assert rows_of(page, "outcomes-table")[-1] == ["Total", *total]
     assert find(r"<strong>([^<]+)</strong> of attempts", page) == retry_rate(counts)
     for kind, row in re.findall(r'<tr data-seg="(\w+)">(.*?)</tr>', page, re.DOTALL):
-        assert find(r'data-label="n"><a [^>]*>(\d+)', row) == str(len(told.durations[kind]))
+        assert find(r'data-label="stages"><a [^>]*>(\d+)', row) == str(len(told.durations[kind]))
 
 
 def check_links(api, page, whole, each):
@@ -187,12 +186,9 @@ def check_links(api, page, whole, each):
             assert count == str(whole.counts[figure])
             assert listed(api, url) == {id_ for id_ in each if each[id_].counts[figure]}
     for kind, row in re.findall(r'<tr data-seg="(\w+)">(.*?)</tr>', page, re.DOTALL):
-        label, share = (
-            ("p95", 0.95) if len(whole.durations[kind]) >= MIN_PERCENTILE_SAMPLES else ("max", 1)
-        )
-        slow = listed(api, find(rf'data-label="{label}"><a href="([^"]+)"', row))
+        slow = listed(api, find(r'data-label="p95"><a href="([^"]+)"', row))
         longest = {id_: max(told.durations[kind], default=-2) for id_, told in each.items()}
-        exact = whole.nearest_rank(kind, share)
+        exact = whole.nearest_rank(kind, 0.95)
         assert {id_ for id_, ms in longest.items() if ms >= exact} <= slow, kind
         assert all(longest[id_] >= exact * (1 - 2 * MAX_RELATIVE_ERROR) - 1 for id_ in slow), kind
 

@@ -27,7 +27,11 @@ def hub(source: DatabaseChangePoller) -> Iterator[StreamHub]:
 
 
 def told(hub: StreamHub, viewer: SseSubscriber) -> Mapping[str, Mapping[str, Any]]:
-    return eventually(lambda: hub.wait_for_signals(viewer, seconds=1).signals)
+    return eventually(lambda: without_ticks(hub.wait_for_signals(viewer, seconds=1).signals))
+
+
+def without_ticks(signals):
+    return {name: data for name, data in signals.items() if name != "tick"}
 
 
 def join(hub: StreamHub, *topics: str) -> SseSubscriber:
@@ -39,7 +43,7 @@ def join(hub: StreamHub, *topics: str) -> SseSubscriber:
 
 def is_silent(hub: StreamHub, viewer: SseSubscriber) -> bool:
     """Return whether the stream gets no signal during ten more polls."""
-    return not hub.wait_for_signals(viewer, seconds=0.2).signals
+    return not without_ticks(hub.wait_for_signals(viewer, seconds=0.2).signals)
 
 
 def test_resumed_stream_gets_the_changes_since_its_mark(hub: StreamHub, records: Records) -> None:

@@ -54,6 +54,8 @@ def test_every_parameter_is_read_and_written_back() -> None:
         "incident": [SUB],
         "account": ["held"],
         "counted": ["total"],
+        "failed_with": ["503", "timeout"],
+        "paused": ["1"],
         "worker": ["worker-a1"],
         "fenced": ["1"],
         "discarded": ["0"],

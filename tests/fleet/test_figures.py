@@ -67,6 +67,10 @@ def play(owner, places, catch_up):
         " WHERE current_state = 'RETRIED'"
     )
     fast.records.send(fast.records.deliveries(subs["zeta-in"])[0], 200, "worker-2")
+    for node in places:
+        (retried,) = node.records.deliveries(subs["all"])
+        for status in (503, 200):
+            node.records.send(retried, status, "worker-2")
     for node, name, count in ((first, "all", 2), (slow, "all", 2), (fast, "zeta-in", 3)):
         node.records.deliveries(subs[name], count)
     return subs
@@ -152,6 +156,7 @@ def test_fleet_pages_match_a_single_database(staged, clients):
         f"/overview?{window}&vs=previous",
         f"/overview?{window}&tenant=acme",
         f"/deliveries?{window}&counted=in_flight&min_ms=10",
+        "/deliveries?from=-1h&counted=retried&failed_with=503",
         *(f"/subscriptions?{window}&sort={sort}" for sort in ("failing", "waiting", "p95", "dlq")),
         "/subscriptions?state=failing&" + window,
         "/subscriptions/{all}?" + window,
@@ -168,6 +173,7 @@ def test_fleet_pages_match_a_single_database(staged, clients):
         assert many == one, path
     page = get(clients[1], staged.sides[1], "/overview").text
     assert (tiles(page)["waiting"][0], tiles(page)["dlq"][0]) == ("7", "10")
+    assert "<bdi>503</bdi></b>: 3" in page
     waiting = get(clients[1], staged.sides[1], "/overview/waiting").text
     due = re.findall(r'<time datetime="([^"]+)"', waiting)
     assert (waiting.count('<tr id="row-'), due) == (7, sorted(due))

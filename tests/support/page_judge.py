@@ -18,11 +18,11 @@ STATE_WORDS = (
     *("retrying", "delivered", "dead letter", "discarded"),
 )
 _COUNTS_SOMETHING_ELSE = re.compile(
-    r"\b(attempts?|retr(y|ies)\b(?<!to retry)|stages?|times?|replays|expired leases?|subscriptions?)\b"
+    r"\b(attempts?|(?<!to )retry|retries|stages?|times?|entr(y|ies)|replays?"
+    r"|expired leases?|subscriptions?)\b"
 )
-_COUNT = re.compile(
-    r"(?:^|: |\+)(\d[\d,]*)(?![\d,.:/-]| ?(?:%|ms|s|min|h|d|a (?:second|minute|hour|day|week))\b| ?%)"
-)
+_UNIT = r" ?%| ?(ms|s|min|h|d|an? (minute|hour|day|week|month))\b"
+_COUNT = re.compile(rf"(?:^|: |\+|All )(\d[\d,]*)(?![\d,.:/-]|{_UNIT})")
 _LISTS = ("/deliveries", "/dlq")
 _LINKS_PER_TABLE = 6
 
@@ -54,6 +54,7 @@ class Opened(NamedTuple):
 
     count: int
     words: Counter
+    is_whole: bool
 
 
 def open_list(page, url):
@@ -61,9 +62,8 @@ def open_list(page, url):
     summary = text.partition('data-testid="list-count"')[2].partition("</span>")[0]
     count = re.search(r"([\d,]+) match", summary)
     words = re.findall(r'<td class="outcome two"> ?<span> ?([^<]+?) ?<', text)
-    return Opened(
-        to_number(count[1]) if count else 0, Counter(html.unescape(each).lower() for each in words)
-    )
+    called = Counter(html.unescape(each).lower() for each in words)
+    return Opened(to_number(count[1]) if count else 0, called, "At least" not in summary)
 
 
 def to_number(text):
@@ -94,7 +94,7 @@ def judge_counts(page, path):
         if count and _COUNTS_SOMETHING_ELSE.search(f"{label} {text}".lower()):
             if bool(opened.count) != bool(to_number(count[1])):
                 yield f"{where} opens {opened.count} rows"
-        elif count and opened.count != to_number(count[1]):
+        elif count and opened.count != to_number(count[1]) and opened.is_whole:
             yield f"{where} opens {opened.count} rows"
         is_of_now = "counted" not in parse_qs(urlsplit(url).query)
         if word and is_of_now and set(opened.words) - {word}:
@@ -123,7 +123,8 @@ def judge_replay_dialog(page, path, lacking):
     page.locator(".head").get_by_role("button", name="Replay…").click()
     dialog = page.get_by_role("dialog").get_by_test_id("replay-draft")
     dialog.wait_for()
-    parts = dialog.locator("[data-testid^=count-]:visible:not([data-part])").all_inner_texts()
+    counts = ":is([data-testid^=count-], [data-testid^=lacks-]):visible:not([data-part])"
+    parts = dialog.locator(counts).all_inner_texts()
     counted = sum(to_number(each.split()[0]) for each in parts if each[0].isdigit())
     if counted != lacking:
         yield f"{path}: Replay… accounts for {counted} of {lacking} events"

@@ -48,7 +48,11 @@ _PASSWORD_HASH = hash_password(PASSWORD)
 _LOOPBACK = (ip_network("127.0.0.0/8"),)
 RULES = EndpointEgressRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
 _LEASE = timedelta(seconds=30)
-_OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY} | dict.fromkeys((301, 404, 410), Cause.REJECT)
+_OUTCOMES = {
+    200: Cause.SUCCEED,
+    **dict.fromkeys((429, 503), Cause.RETRY),
+    **dict.fromkeys((301, 404, 410), Cause.REJECT),
+}
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import Any, Final, Literal, cast
 from uuid import UUID
 
-from psycopg import Connection
+from psycopg import Connection, sql
 
 from fencepost.access.identities import SESSION_LIFETIME_SECONDS, normalize_user_name
 from fencepost.access.passwords import password_matches
@@ -130,12 +130,10 @@ def hash_session_token(token: str) -> bytes:
     return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
 
 
-def filter_valid_token_hashes(
-    conn: Connection[Any], token_hashes: Collection[bytes]
-) -> frozenset[bytes]:
-    """Return the hashes whose session or bound token is still valid. No session is extended."""
+def query_valid_token_hashes(token_hashes: Collection[bytes]) -> tuple[sql.SQL, dict[str, Any]]:
+    """Return a query and its parameters for the sessions and bound tokens that are still valid."""
     params = {"token_hashes": list(token_hashes), **_SESSION_TIMEOUT_PARAMS}
-    return frozenset(map(bytes, fetch_column(conn, _SQL.filter_valid_token_hashes, params)))
+    return sql.SQL(_SQL.query_valid_token_hashes), params
 
 
 def list_sessions(

@@ -86,7 +86,7 @@ seen AS (
 )
 SELECT u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer FROM found u
 
--- name: filter_valid_token_hashes
+-- name: query_valid_token_hashes
 -- Return the hashes of the sessions and bound tokens that are still valid.
 -- Unlike read_session, leave last_seen_at unchanged.
 SELECT s.token_hash

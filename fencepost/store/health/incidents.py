@@ -28,6 +28,7 @@ _SQL = load_named_statements(
 _CONDITION_BY_FILTER = {
     "everything": _SQL.no_condition,
     "unsettled": _SQL.is_unsettled,
+    "settled": _SQL.is_settled,
     "stalled": _SQL.is_stalled,
     "sub": _SQL.subscription_condition,
     "tenant": _SQL.tenant_condition,
@@ -51,7 +52,7 @@ class IncidentFilter:
     since: datetime | None = None
     until: datetime | None = None
     lasted_to: datetime | None = None  # its trouble was not over by then
-    only: Literal["unsettled", "stalled"] | None = None
+    only: Literal["unsettled", "settled", "stalled"] | None = None
 
 
 def fetch_incidents_by_query(

@@ -28,6 +28,9 @@ i.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND i.began_a
 -- name: is_unsettled
 i.settled_at IS NULL
 
+-- name: is_settled
+i.settled_at IS NOT NULL
+
 -- name: is_stalled
 -- A subscription's unsettled incidents all lack the same events, so only the newest is listed.
 i.settled_at IS NULL AND (i.recovered_at IS NOT NULL OR i.paused_at IS NOT NULL)

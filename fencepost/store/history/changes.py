@@ -5,17 +5,20 @@ transactions that were in progress. At the next poll, the new rows are exactly t
 these transactions or by ones from xmax on.
 
 The snapshot's xmin is a position from which another process can resume. That may repeat changes but
-never skips one. Poll in a READ COMMITTED transaction; planner settings last until it ends.
+never skips one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, cast
 
-from psycopg import Connection
+from psycopg import Connection, sql
 
+from fencepost.store.access.logins import query_valid_token_hashes
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_one
 
@@ -34,6 +37,9 @@ class TrailPollResult:
     Attributes:
         mark: the snapshot's xmin.
         upto: the snapshot's xmax.
+        counted_upto: the statistics and the incidents have the trail rows below this transaction.
+        news: changes when an event is published, or a person does something.
+        valid_sessions: those of the given sessions and tokens that have not ended.
         pending: transactions below ``upto`` that were in progress.
         rows: new trail rows, up to ``MAX_ROWS_PER_POLL``.
         died: how many of the new rows put a delivery in the DLQ, not counting discards.
@@ -45,6 +51,9 @@ class TrailPollResult:
     now: datetime
     mark: int
     upto: int
+    counted_upto: int
+    news: str
+    valid_sessions: list[bytes]
     pending: list[int]
     rows: int
     died: int
@@ -69,15 +78,18 @@ class TrailPollResult:
 
 
 def poll_trail(
-    conn: Connection[Any], since: TrailPollResult | None, *, by_tenant: bool = False
+    conn: Connection[Any],
+    since: TrailPollResult | None,
+    *,
+    by_tenant: bool = False,
+    sessions: Collection[bytes] = (),
 ) -> TrailPollResult:
     """Return the changes since the previous poll. The first poll (None) reports none."""
-    if since is None:
-        return _fetch_trail_changes(conn, _MAX_XID, [])
-    changes = _fetch_trail_changes(conn, since.upto, since.pending, by_tenant=by_tenant)
+    fetch = partial(_fetch_trail_changes, conn, by_tenant=by_tenant, sessions=sessions)
+    changes = since and fetch(since.upto, since.pending)
     # Transaction ids go backwards if a dump is restored into another cluster. Then start over.
-    if changes.upto < since.upto:
-        return _fetch_trail_changes(conn, _MAX_XID, [])
+    if not (since and changes) or changes.upto < since.upto:
+        return fetch(_MAX_XID, [])
     return changes
 
 
@@ -90,15 +102,19 @@ def poll_trail_since_xid(
 
 
 def _fetch_trail_changes(
-    conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
+    conn: Connection[Any],
+    upto: int,
+    pending: list[int],
+    *,
+    by_tenant: bool,
+    sessions: Collection[bytes] = (),
 ) -> TrailPollResult:
-    conn.execute(_SQL.force_index_scans)
-    params = {
+    valid_sessions, params = query_valid_token_hashes(sessions)
+    query = sql.SQL(_SQL.fetch_trail_changes).format(valid_sessions=valid_sessions)
+    params |= {
         "upto": upto,
         "pending": pending,
         "maximum": MAX_ROWS_PER_POLL,
         "by_tenant": by_tenant,
     }
-    return cast(
-        "TrailPollResult", fetch_one(conn, TrailPollResult, _SQL.fetch_trail_changes, params)
-    )
+    return cast("TrailPollResult", fetch_one(conn, TrailPollResult, query, params))

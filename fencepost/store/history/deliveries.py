@@ -43,7 +43,7 @@ from fencepost.store.history.events import find_in_outbox_by_ref, hash_ref
 from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value
-from fencepost.text import format_timestamp
+from fencepost.text import format_timestamp, mask_url
 
 _SQL = load_named_statements("history/deliveries.sql")
 
@@ -431,6 +431,21 @@ def search_exact_then_substring(
     else:
         next_event = fetch_value(conn, _SQL.find_first_unsearched_event, params)
     return replace(results, in_keys=events, types=types, next_event=next_event)
+
+
+def find_subscriptions_by_url(conn: Connection[Any], text: str) -> tuple[UUID, ...]:
+    """Return the subscriptions that send to a URL, or else below it, unless there are too many.
+
+    The scheme and the path are optional. Only masked URLs can be compared, so tokens are ignored.
+    """
+    host, _, path = (
+        mask_url(text if "://" in text else f"//{text}").partition("//")[2].partition("/")
+    )
+    address = f"{host.lower()}/{path}".partition("?")[0].rstrip("/")
+    params = {"address": address, "names": NAME_SEARCH_SCAN_LIMIT, "limit": MAX_SEARCH_HITS + 1}
+    rows = conn.execute(_SQL.find_subscriptions_by_url, params).fetchall()
+    ids = [id_ for id_, is_exact in rows if is_exact and path] or [id_ for id_, _ in rows]
+    return tuple(sorted(ids)) if len(ids) <= MAX_SEARCH_HITS else ()
 
 
 def _event_id_minus_one(hit: SearchHit) -> UUID:

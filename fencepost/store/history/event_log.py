@@ -104,6 +104,8 @@ def list_events(
         scanned_conditions.append(sql.SQL(_SQL.was_missed).format(has_passed_by=HAS_PASSED_BY))
     if scope.has_no_delivery:
         scanned_conditions.append(sql.SQL(_SQL.has_no_delivery))
+    if scope.has_no_delivery and not scope.type:  # few installations subscribe to our own events
+        scanned_conditions.append(sql.SQL(_SQL.is_not_own))
     all_conditions = sql.SQL(" AND ").join([indexed_conditions, *scanned_conditions])
     misdated = sql.SQL(" AND ").join(
         [sql.SQL(_SQL.is_misdated_in_period), *conditions, *scanned_conditions]

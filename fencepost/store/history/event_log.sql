@@ -33,6 +33,9 @@ e.id <= %(max_id)s
 (SELECT true FROM webhook_deliveries d
   WHERE d.event_id = e.id AND (%(tenant)s::text IS NULL OR d.tenant = %(tenant)s) LIMIT 1) IS NULL
 
+-- name: is_not_own
+NOT {is_own_type(e.event_type)}
+
 -- name: was_missed
 ({has_passed_by}
  OR (SELECT true FROM webhook_filtered f WHERE f.event_id = e.id AND f.subscription_id = %(passed_by)s LIMIT 1))
@@ -104,7 +107,8 @@ SELECT e.id,
                                  ORDER BY f.place LIMIT 1),
                                s.off_at IS NOT NULL) AS was_off
                  FROM webhook_subscriptions s
-                WHERE (s.tenant = e.tenant OR s.tenant = '*' OR (s.tenant IS NULL AND e.tenant IS NULL))
+                -- Each side of the OR has an index.
+                WHERE (s.tenant = e.tenant OR coalesce(s.tenant, '*') = '*' AND (s.tenant = '*' OR e.tenant IS NULL))
                   AND greatest(s.created_at, s.tenant_since) <= e.created_at
                   AND coalesce(s.removed_at, 'infinity') > e.created_at
                 LIMIT CASE WHEN e.tenant IS NULL THEN 100 ELSE 1000 END) s) s

@@ -24,7 +24,7 @@ from fencepost.store.each_node import (
     sum_capped_counts,
 )
 from fencepost.store.queries import encode_uuid_array, load_named_statements
-from fencepost.store.rows import fetch_all, fetch_one, fetch_value, read_database_time
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value, read_database_time
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
@@ -51,7 +51,7 @@ class BacklogCounts:
     """Counts of undelivered deliveries.
 
     Attributes:
-        waiting: due and not leased.
+        waiting: due and not leased. Each is either queued or paused.
         paused: waiting on a paused subscription or tenant.
         sleeping: not due yet, and not deferred.
         down: deferred until their endpoint is back.
@@ -63,6 +63,7 @@ class BacklogCounts:
     """
 
     waiting: int
+    queued: int
     paused: int
     sleeping: int
     down: int
@@ -87,7 +88,7 @@ class BacklogCounts:
     @classmethod
     def merge_from_nodes(cls, parts: Sequence[BacklogCounts]) -> BacklogCounts:
         """Add up the backlogs of several nodes."""
-        counts = (*BACKLOG_COUNT_FIELDS, "in_outbox", "dead")
+        counts = (*BACKLOG_COUNT_FIELDS, "queued", "in_outbox", "dead")
         return cls(
             **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
             oldest_due_at=earliest_time(part.oldest_due_at for part in parts),
@@ -106,6 +107,12 @@ class SubscriptionBacklog:
     down: int
     on_hold: int
     dead: int
+    paused: int = 0
+
+    @property
+    def queued(self) -> int:
+        """The waiting deliveries, unless they are paused."""
+        return self.waiting - self.paused
 
     @classmethod
     def merge_from_nodes(cls, parts: Sequence[SubscriptionBacklog]) -> SubscriptionBacklog:
@@ -114,7 +121,7 @@ class SubscriptionBacklog:
             parts[0].id,
             **_sum_capped_fields(
                 parts,
-                ("waiting", "sleeping", "down", "on_hold", "dead"),
+                ("waiting", "paused", "sleeping", "down", "on_hold", "dead"),
                 COUNT_CAP_PER_SUBSCRIPTION,
             ),
         )
@@ -230,6 +237,11 @@ def count_or_estimate_backlog(conn: Connection[Any]) -> BacklogCounts:
         for name in capped_fields
     }
     return replace(backlog, **estimates)
+
+
+def list_paused_subscriptions(conn: Connection[Any], subs: Collection[UUID]) -> list[UUID]:
+    """Return those of the subscriptions that are paused, or whose tenant is."""
+    return fetch_column(conn, _SQL.list_paused_subscriptions, {"subs": encode_uuid_array(subs)})
 
 
 def read_subscription_backlogs(

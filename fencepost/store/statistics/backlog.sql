@@ -84,9 +84,7 @@ marked AS MATERIALIZED (
 -- The lanes that have a due delivery.
 place AS MATERIALIZED (
     SELECT l.subscription_id, l.lane, l.head, t.now,
-           (SELECT {is_sending_paused}
-              FROM webhook_subscriptions s
-             WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS TRUE AS is_paused
+           {is_subscription_paused(l.subscription_id)} AS is_paused
       FROM lane l
       JOIN t ON l.head <= t.now
 ),
@@ -101,8 +99,7 @@ due AS NOT MATERIALIZED (
             ORDER BY d.next_attempt_at
             LIMIT %(maximum)s) d
 )
-SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
-       (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS paused,
+SELECT least(n.queued + n.paused, %(maximum)s) AS waiting, n.queued, n.paused,
        (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
        (SELECT count(*)
           FROM (SELECT FROM marked l CROSS JOIN LATERAL ({due_later_subquery}) d LIMIT %(maximum)s) c) AS sleeping,
@@ -133,6 +130,9 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
                  ORDER BY d.dead_at
                  LIMIT %(few)s) d) AS oldest_dead_at
   FROM t
+ CROSS JOIN (SELECT (SELECT count(*) FROM (SELECT FROM due WHERE NOT is_paused LIMIT %(maximum)s) c) AS queued,
+                    (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS paused
+             OFFSET 0) n
 
 -- name: read_percent_to_sample
 SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer
@@ -159,6 +159,7 @@ SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.i
 -- name: read_subscription_backlogs
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead,
+       CASE WHEN waiting.count > 0 AND {is_subscription_paused(o.id)} THEN waiting.count ELSE 0 END AS paused,
        ({count_deferred('endpoint')}) AS down, ({count_deferred('hold')}) AS on_hold
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN t
@@ -188,6 +189,9 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
                 WHERE {is_undiscarded_dead_letter} AND d.subscription_id = o.id
                 ORDER BY coalesce(d.last_error, ''), coalesce(d.last_status, 0)
                 LIMIT %(maximum)s) c) dead
+
+-- name: list_paused_subscriptions
+SELECT o.id FROM unnest(%(subs)s::uuid[]) AS o(id) WHERE {is_subscription_paused(o.id)}
 
 -- name: count_due_by_subscription
 -- Counts each subscription's due deliveries.

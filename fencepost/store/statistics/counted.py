@@ -80,7 +80,8 @@ def split_by_subscription(
 def _fetch_places(
     conn: Connection[Any], statement: LiteralString, figure: Figure, params: Mapping[str, Any]
 ) -> list[CountedPlace]:
-    query = sql.SQL(statement).format(counters=sql.SQL(_COUNTERS.get(figure.name, "0")))
+    counters = "0" if figure.retry_causes else _COUNTERS.get(figure.name, "0")
+    query = sql.SQL(statement).format(counters=sql.SQL(counters))
     cells = {
         "first_cells": [each[0] for each in figure.cells],
         "last_cells": [each[-1] for each in figure.cells],
@@ -96,7 +97,7 @@ def find_deliveries(
     is_trouble = figure.name in lists.STATISTICS_OF_TROUBLE
     query = sql.SQL(_SQL.find_deliveries).format(
         may_match=sql.SQL(_SQL.has_had_trouble if is_trouble else _SQL.has_lived_long_enough),
-        statistic_condition=lists.counted_in_statistic_sql(figure.name),
+        statistic_condition=lists.counted_in_statistic_sql(figure.name, figure.retry_causes),
     )
     counts = [place for place in places for _ in range(place.total)]
     params = {

@@ -117,7 +117,7 @@ def read_counters_and_histograms(
     window: TimeWindow,
     sub: UUID | None = None,
     *,
-    of: Collection[DurationKind] | None = ALL_DURATION_KINDS,
+    of: Collection[int] | None = ALL_DURATION_KINDS,
     tenant: str | None = None,
 ) -> DeliveryMetrics:
     """Return the counters and duration histograms of a time window."""
@@ -132,7 +132,7 @@ def read_metrics_by_subscription(
     window: TimeWindow,
     subs: Iterable[UUID],
     *,
-    of: Collection[DurationKind] | None = ALL_DURATION_KINDS,
+    of: Collection[int] | None = ALL_DURATION_KINDS,
     tenant: str | None = None,
 ) -> Mapping[UUID, DeliveryMetrics]:
     """Return a time window's statistics for each of the subscriptions, including idle ones."""
@@ -282,7 +282,7 @@ def _query_grouped_metrics(
     conn: Connection[Any],
     key: LiteralString,
     params: Mapping[str, Any],
-    of: Collection[DurationKind] | None,
+    of: Collection[int] | None,
 ) -> dict[Any, DeliveryMetrics]:
     if of is None:
         query = _fill_rollup_query_template(_SQL.read_counters, _SQL.counter_columns, key)

@@ -246,6 +246,7 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
             figures.COUNTER_ID_BY_DLQ_REASON.items(), figures.OTHER_DLQ_REASON_COUNTER_ID
         ),
         "total": int(DurationKind.TOTAL),
+        "retry_causes": figures.RETRY_CAUSES,
         "width": BUCKETS_PER_DURATION_KIND,
         "last": OVERFLOW_BUCKET,
         "log_gamma": LN_OF_BUCKET_GROWTH_FACTOR,

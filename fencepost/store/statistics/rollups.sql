@@ -45,6 +45,11 @@ UPDATE webhook_rollup_progress p
            SELECT max(a.created_at) + interval '1 microsecond' FROM webhook_delivery_attempts a
             WHERE a.written_in >= %(upto)s OR a.written_in = ANY (%(pending)s::bigint[])))
 
+-- name: retry_cause_cell
+-- The SQL of figures.cells_of_retry_cause.
+{retry_causes} * {width} + CASE WHEN e.state = 'FAILED' AND e.http_status_code BETWEEN 100 AND 999 THEN e.http_status_code
+                                ELSE CASE {error_of_outcome} {reasons} END END
+
 -- name: roll_up_new_trail_rows
 WITH
 -- Take this statement's snapshot, which tells which transactions are still running and must be counted by a later run.
@@ -169,8 +174,21 @@ span AS (
      WHERE NOT EXISTS (SELECT FROM told x
                         WHERE x.delivery_id = f.delivery_id AND x.state = 'REPLAYED' AND x.seq < f.seq)
 ),
+-- The pairs by what happened. For an ended attempt, cause is the cell of what made it a retry, or 0 for a first attempt.
+-- The attempt that a replay asked for is neither, and nor is one that failed on our side.
+step AS MATERIALIZED (
+    SELECT p.subscription_id, p.minute, p.state,
+           CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AND (p.seq <= 5 OR {ends_no_replay(p)})
+                THEN coalesce((SELECT {retry_cause_cell} FROM {earlier_outcome(p)} WHERE p.last_note <> '1'), 0)
+           END AS cause,
+           p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
+      FROM pair p
+     GROUP BY 1, 2, 3, 4, 5
+),
 cell AS MATERIALIZED (
     SELECT * FROM plain
+    UNION ALL
+    SELECT s.subscription_id, s.minute, s.cause, s.count FROM step s WHERE s.cause > 0
     UNION ALL
     SELECT g.subscription_id, g.minute, {histogram_cell_number}, count(*) FROM span g GROUP BY 1, 2, 3
     UNION ALL
@@ -182,14 +200,7 @@ cell AS MATERIALIZED (
      GROUP BY 1, 2, 3
 ),
 happened AS (
-    SELECT p.subscription_id, p.minute, p.state,
-           -- The attempt that a replay asked for is neither a first attempt nor a retry.
-           -- Nor is one that failed on our side.
-           CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AND (p.seq <= 5 OR {ends_no_replay(p)})
-                THEN coalesce(p.last_note, '1') <> '1' AND {has_earlier_outcome(p)} END AS was_retry,
-           p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
-      FROM pair p
-     GROUP BY 1, 2, 3, 4, 5
+    SELECT s.subscription_id, s.minute, s.state, s.cause > 0 AS was_retry, s.by_operator, s.count FROM step s
     UNION ALL
     SELECT p.subscription_id, p.minute,
            CASE p.cell / {width} WHEN {ingest} THEN 'ENCRYPTED'

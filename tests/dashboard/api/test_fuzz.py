@@ -74,6 +74,8 @@ PLAUSIBLE: dict[str, list[Any]] = {
     "incident": [str(UUID(int=0))],
     "account": ["arrived", "held", "erased", "passed_by"],
     "counted": ["delivered", "total"],
+    "failed_with": ["503", "5xx", "timeout"],
+    "paused": ["0", "1"],
     "worker": ["w-1", "%"],
     "fenced": ["0", "1"],
     "discarded": ["0", "1"],

@@ -97,7 +97,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
     ]
     name = {"previous": "previous period", "day": "yesterday"}[vs]
     assert f"+50 % vs {name}" in page
-    assert "at first try, +50.0 pp" in page
+    assert "at first attempt, +50.0 pp" in page
     assert '<path class="k-earlier"' in page
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
@@ -120,11 +120,9 @@ def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, rec
 
 @pytest.mark.parametrize(
     ("count", "cells"),
-    [(0, ["too little data", "0"]), (19, ["10 ms", "too little data", "19"])],
+    [(0, ["no data", "0"]), (19, ["10 ms", "10 ms", "10 ms", "10 ms", "19"])],
 )
-def test_comparison_says_when_yesterday_has_too_little_data(
-    viewer, records, sub, now, count, cells
-):
+def test_comparison_says_when_yesterday_has_no_data(viewer, records, sub, now, count, cells):
     records.deliveries(sub)
     cell = DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(10)
     add_minute(records, sub, now - MINUTE, delivered=150, cells={cell: 150})
@@ -132,7 +130,7 @@ def test_comparison_says_when_yesterday_has_too_little_data(
         add_minute(records, sub, now - DAY - MINUTE, delivered=count, cells={cell: count})
     page = viewer.get("/overview?from=-15m&vs=day").text
     assert compared(page) == cells
-    assert "Yesterday has too little data" in page
+    assert ("Yesterday has no data" in page) == (not count)
 
 
 def test_backlog_chart_shows_the_window_and_the_previous_period(viewer, records, sub, now):

@@ -79,7 +79,7 @@ def test_charts_without_data_have_no_bars_or_lines() -> None:
     assert [tick.label for tick in chart.y_ticks] == ["1", "0"]
     assert {part.height for bar in chart.bars for part in bar.parts} == {0.0}
     assert trace(None, None).paths == {"p50": ""}
-    assert [point.title for point in trace(None).points] == ["16:00Z: n 3"]
+    assert [point.title for point in trace(None).points] == ["16:00Z: of 3"]
 
 
 @given(st.lists(st.floats(0.1, 5_000) | st.none(), min_size=1, max_size=60))

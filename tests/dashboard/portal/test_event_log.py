@@ -129,7 +129,8 @@ def test_failed_delivery_opens_with_its_last_response_and_payload(app, records):
     part = portal.get(f"/portal/_f/deliveries/{failed}/answer").text
     assert all(text in part for text in ("No such route", "4711", "Check the path", "Replay"))
     home = portal.get("/portal/subscriptions").text
-    assert all(text in home for text in ("75.0", "3 of 3 succeeded", "0 of 1 succeeded"))
+    for text in ("75.0", "3 of 3 attempts succeeded", "0 of 1 attempt succeeded"):
+        assert text in home
 
 
 def test_private_event_types_reach_only_tenants_with_the_feature(api, app, records, customer, send):

@@ -35,7 +35,7 @@ def shapes(row):
     [
         ((), "Queued Due", []),
         ((200,), "Delivered · TIME 200 in", ["done"]),
-        ((503,), "Retrying 503, next in", ["fail", "next"]),
+        ((503,), "Waiting to retry 503, next in", ["fail", "next"]),
         ((503, 200), "Delivered · TIME 200 on attempt 2", ["fail", "done"]),
         ((404, 404, 404), "Dead letter · TIME 404 on all 3 attempts", ["fail", "dead"] * 3),
         ((503, 404), "Dead letter · TIME 404 after 2 attempts", ["fail", "fail", "dead"]),
@@ -50,7 +50,7 @@ def test_a_row_draws_and_names_its_attempts(viewer, records, statuses, said, dra
     row = row_of(viewer.get("/deliveries").text, delivery)
     assert words(row).startswith(said)
     assert (shapes(row), row.count('class="span')) == (drawn, len(statuses))
-    assert ("data-received" in row) == said.startswith(("Queued", "Retrying")), "unfinished only"
+    assert ("data-received" in row) == said.startswith(("Queued", "Waiting")), "unfinished only"
 
 
 def test_refreshed_row_shows_a_fenced_write(viewer, records):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fencepost.dashboard.ui import presentation
-from fencepost.deliveries.states import Fact, State
+from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind
 
 
@@ -16,4 +16,4 @@ def test_every_trail_state_and_fact_has_a_label(name: str) -> None:
 
 def test_every_segment_kind_and_state_has_a_style() -> None:
     assert set(presentation.TIMELINE_SEGMENT_STYLES) == set(SegmentKind)
-    assert set(presentation.DELIVERY_STATUS_STYLES) == set(State)
+    assert set(presentation.PHASE_STYLES) == {*Phase, None}

@@ -55,7 +55,7 @@ def test_discarded_dead_letter_leaves_the_dlq_list(
     assert str(dead) not in operator.get("/dlq").text
     page = operator.get(f"/deliveries/{dead}").text
     assert "discarded" in page
-    assert "confirm/replay" not in page
+    assert "confirm/replay" in page
 
 
 def test_replaying_a_delivery_in_flight_gets_409_with_its_state(

@@ -47,7 +47,7 @@ def test_refresh_keeps_and_marks_a_row_that_no_longer_matches(
     rows = viewer.get(region(page, "rows"), headers=HX).text
     assert shown(rows) == [other, one]
     assert re.findall(r'row-([^"]+)" class="[^"]* gone"', rows) == [str(one)]
-    assert "Retrying" in rows
+    assert "Waiting to retry" in rows
     assert "503, next <time" in rows
 
 
@@ -86,37 +86,23 @@ def test_an_empty_list_says_why_and_what_to_do(viewer: FlaskClient) -> None:
     assert "Filtered by event type nothing.at_all, since last hour." in page
     assert "Nothing has been published" not in page
     assert link(page, "Clear the filters") == "/deliveries"
-    assert link(page, "search the last 30 days") == "/deliveries?type=nothing.at_all&from=-30d"
-    assert "search the last" not in viewer.get("/deliveries?type=nothing.at_all").text
+    assert link(page, "look at any time") == "/deliveries?type=nothing.at_all"
+    assert "look at any time" not in viewer.get("/deliveries?type=nothing.at_all").text
 
 
-def test_unfiltered_list_defaults_to_the_last_day(
-    viewer: FlaskClient, records: Records, post: Callable[..., Any]
-) -> None:
+def test_the_list_has_a_period_only_if_one_was_picked(viewer, records):
     sub = records.subscription()
     pass_time(records.conn, -25 * 3600)
     (old,) = records.deliveries(sub.id)
     pass_time(records.conn, 0)
-    empty = viewer.get("/deliveries").text
-    assert "No delivery was created in the last 24 hours." in empty
-    assert 'value="-1d" checked>' in empty
-    assert 'aria-label="Active filters"' not in empty
-    always = link(empty, "Show all time")
-    assert shown(viewer.get(always).text) == [old]
     (new,) = records.deliveries(sub.id)
-    assert shown(viewer.get("/deliveries").text) == [new]
-    assert shown(viewer.get("/deliveries?from=").text) == [new, old]
-    assert shown(viewer.get(f"/deliveries?sub={sub.id}").text) == [new, old], "no default window"
-    assert shown(viewer.get("/deliveries?phase=waiting").text) == [new, old]
-    for path, canonical in (
-        ("/deliveries?from=-24h", "/deliveries"),
-        ("/deliveries?from=", "/deliveries?from="),
-        ("/deliveries?from=-1h", "/deliveries?from=-1h"),
-    ):
+    for query in ("", "from=", f"sub={sub.id}", "phase=waiting"):
+        assert shown(viewer.get(f"/deliveries?{query}").text) == [new, old]
+    assert shown(viewer.get("/deliveries?from=-1d").text) == [new]
+    for query, canonical in (("from=-24h", "?from=-1d"), ("from=", "")):
         asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/other"}
-        assert viewer.get(path, headers=asked).headers["HX-Push-Url"] == canonical
-    post(viewer, "/settings", window="any")
-    assert shown(viewer.get("/deliveries").text) == [new, old]
+        answer = viewer.get(f"/deliveries?{query}", headers=asked)
+        assert answer.headers["HX-Push-Url"] == f"/deliveries{canonical}"
 
 
 def test_large_match_count_is_estimated_from_rollups(
@@ -128,7 +114,7 @@ def test_large_match_count_is_estimated_from_rollups(
     assert "12 match." in viewer.get("/deliveries").text
     roll(records.conn)
     monkeypatch.setattr(lists, "MAX_ROWS_COUNTED", 5)
-    assert "About 12 match." in viewer.get("/deliveries").text
+    assert "About 12 match." in viewer.get("/deliveries?from=-1d").text
     assert "About 8 match." in viewer.get(f"/deliveries?from=-1h&sub={one}").text
     assert "About 12 match." in viewer.get(f"/deliveries?from=-1h&sub={one}&sub={other}").text
     assert "4 match." in viewer.get(f"/deliveries?from=-1h&sub={other}").text
@@ -204,7 +190,6 @@ def test_replay_draft_covers_only_the_selected_deliveries(
     assert "2 selected deliveries.<" in draft
     every = operator.get(post(operator, "/replays", **chosen, all="1").location).text
     assert 'replay-eligible">3<' in every
-    assert re.search(r">Deliveries: from 20\S+ \S+Z\.<", every)
     assert post(operator, "/replays", **chosen).status_code == 422
 
 

@@ -244,4 +244,23 @@ def test_curl_command_reads_a_large_body_from_a_file() -> None:
         headers=[], body="x" * 9_000, file_name="event-1.json",
     )  # fmt: skip
     assert "BODY='event-1.json'" in command
-    assert "# fill in the masked parts" in command
+    assert ": 'Fill in the masked parts.'" in command
+
+
+def test_curl_command_sends_the_file_or_nothing(tmp_path):
+    command = curl.manual_send_commands(
+        url="https://e.test/", signature=signature_format_from_fields({}), message_id="m",
+        headers=[], body="x" * 9_000, file_name="event-1.json",
+    )  # fmt: skip
+    assert not re.search(r"(^|\s)#", command), "an interactive zsh has no comments"
+    script = f"curl() {{ echo sent; cat; }}; WEBHOOK_SECRET=whsec_c2VjcmV0\n{command}\necho open"
+
+    def paste():
+        return subprocess.run(
+            ["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True
+        )
+
+    assert paste().stdout == "open\n"
+    assert "Nothing was sent" in paste().stderr
+    (tmp_path / "event-1.json").write_text("the payload\n")
+    assert paste().stdout == "sent\nthe payload\nopen\n"

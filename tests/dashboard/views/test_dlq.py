@@ -51,7 +51,7 @@ def test_dlq_groups_by_cause_with_counts_and_replay_buttons(
     assert second.startswith("gone ")
     assert "not replayable" in second
     assert "The subscription was removed: there is nowhere to send them." in second
-    assert "Replay all 4 that match…" in page
+    assert "Replay all 4…" in page
     assert re.search(r"<b>4</b> in all \(<a [^>]+>\+4 in the last hour", page)
 
 

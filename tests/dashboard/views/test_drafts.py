@@ -57,7 +57,7 @@ def test_the_dlq_offers_to_replay_all_that_match(operator: FlaskClient, records:
     records.dead(sub.id, 120)
     records.dead(records.subscription("other").id, 5)
     page = operator.get(f"/dlq?sub={sub.id}").text
-    assert "Replay all 120 that match" in page
+    assert "Replay all 120…" in page
     form = page[page.index('id="of-all"') :]
     fields = dict(re.findall(r'type="hidden" name="([a-z]+)" value="([^"]+)"', form)[:2])
     assert fields == {"all": "1", "filter": f"sub={sub.id}&amp;state=dlq&amp;discarded=0"}
@@ -186,7 +186,7 @@ def test_replay_shows_counts_per_subscription_order_and_estimated_duration(
     records.discard(gone)
     url = post(operator, "/replays", all="1", state="dlq").location
     page = operator.get(url).text
-    assert "<li>big: 40</li><li>small: 2</li>" in page
+    assert "<li><bdi>big</bdi>: 40</li><li><bdi>small</bdi>: 2</li>" in page
     assert '<span data-testid="replay-reasons">1 discarded</span>' in page
     for rate, told in (
         ("", "requeued immediately, sent as fast as receivers respond"), ("20", "about 2 s"),

@@ -132,7 +132,7 @@ def test_each_failure_cause_is_one_row_that_lists_and_replays_its_deliveries(
     row = part(page, "cause-dns-0")
     assert re.match(
         r"The host name was not found Unclear\. Too few hosts to tell\."
-        r" 4 subscriptions on 4 hosts have 3 dead letters \. 4 are retrying",
+        r" 4 subscriptions on 4 hosts have 3 dead letters \. 4 are still being tried",
         words(row),
     )
     assert words(part(page, "cause-tls-0")).startswith(

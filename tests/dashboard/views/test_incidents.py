@@ -116,10 +116,10 @@ def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident)
 
 
 def test_dashboard_and_portal_pages_link_to_the_incident(app, viewer, records, sub, incident):
-    link = f'/incidents/{incident}"'
+    link = f"/incidents/{incident}"
     for path in ("/overview", "/incidents", f"/subscriptions/{sub}", "/tenants/acme"):
         assert link in viewer.get(path).text, path
-    assert viewer.get(f"/incidents/latest?sub={sub}").location == f"/incidents/{incident}"
+    assert viewer.get(f"/incidents/latest?sub={sub}").location == f"{link}?sub={sub}"
     customer = portal_client(app, records)
     for path in ("/portal/subscriptions", f"/portal/subscriptions/{sub}", "/portal/incidents"):
         assert link in customer.get(path).text, path

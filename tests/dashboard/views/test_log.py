@@ -178,11 +178,13 @@ def test_a_part_of_a_key_finds_its_events_with_their_outcomes(viewer, records, s
     assert "No longer matches" not in read(viewer, rows)
 
 
-def test_an_endpoints_host_or_url_finds_its_subscription(viewer, records):
+def test_an_endpoints_host_or_url_finds_its_deliveries(viewer, records):
     sub = records.subscription(url="https://hooks.acme.test/in?token=1").id
-    records.subscription("longer", url="https://hooks.acme.test.example/in")
+    longer = records.subscription("longer", url="https://hooks.acme.test.example/in").id
+    (wanted,), _ = records.deliveries(sub), records.deliveries(longer)
     for pasted in ("Hooks.Acme.test", "https://hooks.acme.test/in?token=1"):
-        assert viewer.get("/search", query_string={"q": pasted}).location == f"/subscriptions/{sub}"
+        page = viewer.get("/search", query_string={"q": pasted}, follow_redirects=True).text
+        assert re.findall(r'<tr id="row-([^"]+)', page) == [str(wanted)]
 
 
 def test_search_says_that_the_named_customer_has_no_such_event(viewer, records, send):

@@ -14,6 +14,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.presentation import format_precise_duration_ms
+from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
 from fencepost.stats.histograms import bucket_of_duration, representative_ms_of_bucket
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
@@ -99,7 +100,7 @@ def test_paused_subscriptions_backlog_is_labelled_paused(
         " paused_at = fencepost_now()"
     )
     page = viewer.get("/overview").text
-    assert tiles(page)["waiting"][0] == "2"
+    assert (tiles(page)["waiting"][0], tiles(page)["paused"][0]) == ("0", "2")
     assert "2 paused" in page
     assert "Oldest waiting" not in page
     assert "The subscription is paused" in page
@@ -154,7 +155,7 @@ def test_delivered_tile_shows_a_rate_and_compares_with_the_previous_period(
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview?from=-1h").text
     assert ">6.1 a minute" in page, "the rate counts only the subscription's lifetime"
-    assert '"num">6.1<' in viewer.get("/subscriptions?from=-1h").text
+    assert '"num">6.1 a minute<' in viewer.get("/subscriptions?from=-1h").text
 
 
 def test_charts_and_their_tables_match_the_rollups(viewer: FlaskClient, records: Records) -> None:
@@ -191,16 +192,12 @@ def test_charts_and_their_tables_match_the_rollups(viewer: FlaskClient, records:
     second = format_precise_duration_ms(representative_ms_of_bucket(bucket_of_duration(1000)))
     assert full == [minute, "10 ms", second, second, "40"]
     few = next(row for row in exact if row[-1] == "3")
-    assert few[1:] == [
-        format_precise_duration_ms(representative_ms_of_bucket(bucket_of_duration(50))),
-        "\N{EN DASH}",
-        "\N{EN DASH}",
-        "3",
-    ]
+    slowest = format_precise_duration_ms(representative_ms_of_bucket(bucket_of_duration(50)))
+    assert few[1:] == [slowest, slowest, slowest, "3"]
     assert len(steps) in {15, 16}
 
 
-def test_percentiles_are_hidden_with_too_few_samples(viewer: FlaskClient, records: Records) -> None:
+def test_percentiles_are_shown_with_few_samples(viewer: FlaskClient, records: Records) -> None:
     now = records.value("SELECT fencepost_now()")
     sub = records.subscription().id
     records.deliveries(sub)
@@ -208,7 +205,7 @@ def test_percentiles_are_hidden_with_too_few_samples(viewer: FlaskClient, record
     add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]
-    assert ("too few" in row, ">7</a>" in row, "whisker" in row) == (True, True, False)
+    assert ("too few" in row, ">7</a>" in row, "whisker" in row) == (False, True, True)
     assert 'aria-current="true">In flight' in row
 
 
@@ -241,29 +238,39 @@ def test_any_time_window_gives_a_bounded_number_of_chart_steps(
 
 @pytest.mark.parametrize(
     ("ages", "start"),
-    [([2], "-15m"), ([2, 20], None), ([90], "-6h"), ([90, 2], None), ([600], "-1d")],
+    [
+        ([2], "-15m"),
+        ([2, 20], "-1h"),
+        ([90, 2], "-6h"),
+        ([2] * 49 + [600], "-1d"),
+        ([2] * 50 + [600], "-15m"),
+        ([1000, 3000, 5000], "-7d"),
+        ([100_000], "-30d"),
+    ],
 )
-def test_the_default_range_fits_the_deliveries(viewer, records, ages, start):
+def test_the_automatic_period_is_the_shortest_with_fifty_deliveries(viewer, records, ages, start):
     now = records.value("SELECT fencepost_now()")
     sub, other = records.subscription().id, records.subscription("other").id
     for minutes in ages:
         at = now - minutes * MINUTE
         id_ = records.value("SELECT fencepost_uuid7(%s)", at)
         write(records.conn, sub, Trail().add(0, "RECEIVED").add(1, "ENCRYPTED"), begins=at, id=id_)
-    records.deliveries(other)
+    records.deliveries(other, 50)
 
-    def start_of(url):
+    def period_of(url):
         region = re.search(r'hx-get="(/_f/overview/tiles[^"]*)', viewer.get(url).text)[1]
-        return parse_qs(urlsplit(html.unescape(region)).query).get("from", [None])[0]
+        query = parse_qs(urlsplit(html.unescape(region)).query)
+        return query.get("auto"), query.get("from")
 
-    assert start_of(f"/overview?sub={sub}") == start
-    assert start_of(f"/overview?sub={sub}&from=-1h") == (start and "-1h")
+    assert period_of(f"/overview?sub={sub}") == ([start], None)
+    assert period_of(f"/overview?sub={sub}&from=-1h") == (None, ["-1h"])
+    assert f'"automatic">{PRESET_RANGE_LABELS[start]}<' in viewer.get(f"/overview?sub={sub}").text
 
 
 def test_pushed_url_omits_default_parameters(viewer: FlaskClient, records: Records) -> None:
     records.subscription()
     asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/overview"}
-    answer = viewer.get("/overview?sub=&from=-60m&seg=total", headers=asked)
+    answer = viewer.get("/overview?sub=&from=&seg=total", headers=asked)
     assert answer.text.lstrip().startswith('<div id="results"')
     assert "HX-Push-Url" not in answer.headers
     answer = viewer.get("/overview?sub=&from=-24h&seg=total", headers=asked)
@@ -452,7 +459,7 @@ def test_headline_names_the_affected_subscriptions_and_the_side_at_fault(
     assert page.count('data-testid="unhealthy"') == min(failing, 3)
     assert ("Nothing right now" in page) == (not failing)
     assert page.split('data-testid="retrying"')[1].split("</div>")[0].count("<progress") == (
-        failing and min(failing, 3) + 1  # and all others
+        min(failing, 3) + (failing > 3)  # and all others
     )
 
 
@@ -471,7 +478,7 @@ def test_the_chart_marks_when_an_outage_began_and_an_alert_does_not_repeat_it(vi
     )
     for path in ("/overview", "/_f/overview/charts"):
         page = viewer.get(f"{path}?from=-1h").text
-        mark = rf'/incidents/{incident}"[^>]*"began">\s*<title>shop starts failing.*?x1="([\d.]+)%'
+        mark = rf'/incidents/{incident}[^>]*"began">\s*<title>shop starts failing.*?x1="([\d.]+)%'
         x = re.search(mark, page, re.DOTALL)[1]
         assert float(x) == pytest.approx(50, abs=2)
         assert 'data-testid="fenced-mark"' in page

@@ -138,7 +138,7 @@ def test_pages_and_commands_find_a_reference(viewer, sent, environ, db_url):
     page = viewer.get("/search?q=order:1", follow_redirects=True)
     assert page.text.count('<tr id="row-') == 2
     assert "globex" in viewer.get("/deliveries", query_string={"q": ORDER}).text
-    assert viewer.get("/search?q=globex").location == "/tenants/globex"
+    assert "the tenant globex" in viewer.get("/search?q=globex", follow_redirects=True).text
     fencepost = Commands(environ, db_url)
     assert sent["other"] in fencepost.run("search", "1").stdout
     (row,) = fencepost.json("dlq", "list", "--tenant", "acme", "--search", "order:1")["data"]

@@ -103,7 +103,7 @@ def test_a_count_that_takes_too_long_does_not_hold_up_the_others(operator, post,
 
     monkeypatch.setattr(backfills, "draft_backfill", time_out)
     page = operator.get(post(operator, "/replays/new", sub=sub, choose="dead").location).text
-    assert counts(page) == {"dead": "3", "retrying": "2", "unsent": "not counted"}
+    assert counts(page) == {"dead": "3", "retrying": "2"}
     assert f"/replays/new?sub={sub}&amp;choose=unsent" in page
 
 

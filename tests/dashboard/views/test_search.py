@@ -92,7 +92,7 @@ def test_substrings_of_names_keys_and_types_match(viewer: FlaskClient, records: 
     sub = records.subscription("eu 100%_billing", tenant="big-globex-inc")
     publish(records, "shop_ORD_88213_paid", "invoice.overdue.final")
     assert found(viewer, "0%_BILL") == f"/subscriptions/{sub.id}"
-    assert found(viewer, "globex") == "/tenants/big-globex-inc"
+    assert "the tenant big-globex-inc" in log(viewer, "globex")
     assert keys(log(viewer, "ord_882")) == ["shop_ORD_88213_paid"]
     assert "/deliveries?type=invoice.overdue.final" in log(viewer, "overdue")
     for wildcards in ("ord%213", "88_13", "e_ 1_0", "%%%"):
@@ -115,3 +115,36 @@ def test_search_at_its_scan_limit_links_to_older_events(
     page = viewer.get(html.unescape(older)).text
     assert f"/events/{oldest}" in page
     assert "Search older events" not in page
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "invoice.overdue",
+        "Invoice.Overdue",
+        "503",
+        "5xx",
+        "4711",
+        "127.0.0.1",
+        "http://127.0.0.1:9009/b",
+    ],
+)
+def test_a_type_a_status_a_customer_or_a_url_becomes_a_filter(viewer, records, text):
+    wanted = records.subscription("wanted", tenant="4711", url="http://127.0.0.1:9009/b").id
+    records.subscription("same host", tenant="4712", url="http://127.0.0.1:9009/a")
+    other = records.subscription("other", tenant="47110", url="https://example.test/b").id
+    (delivery,) = records.deliveries(wanted, event_type="invoice.overdue")
+    records.conn.execute("INSERT INTO webhook_published_types VALUES ('invoice.overdue', now())")
+    for status in (503, 200):
+        records.send(delivery, status)
+    records.send(records.deliveries(other)[0], 200)
+    page = log(viewer, text)
+    assert re.findall(r'<tr id="row-([^"]+)', page) == [str(delivery)]
+    assert 'data-testid="meant"' in page
+
+
+def test_a_number_with_two_meanings_shows_one_and_links_to_the_other(viewer, records):
+    records.deliveries(records.subscription(tenant="503").id)
+    page = log(viewer, "503")
+    assert "the tenant 503" in page.partition('data-testid="meant"')[2].partition("</p>")[0]
+    assert 'href="/deliveries?failed_with=503"' in page.partition('data-testid="also-meant"')[2]

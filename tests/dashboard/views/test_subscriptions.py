@@ -14,7 +14,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.views.subscription import compute_retry_schedule
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
 from fencepost.stats.histograms import bucket_of_duration
-from support.dashboard import matches, rows_of, tiles
+from support.dashboard import matches, tiles
 from support.factories import stop_time
 from support.records import Records, add_minute
 from support.transitions import make_failing, roll, track
@@ -164,8 +164,7 @@ def test_subscription_page_counts_match_their_linked_lists(
     assert [count for _, count in links] == ["5", "4", "1", "1"]
     for url, count in links:
         assert matches(viewer, html.unescape(url)) == count
-    rates = [row for row in rows_of(page, "retries-table") if row[-1] != "0"]
-    assert [(row[1], row[2]) for row in rates] == [("0.0 %", "6")]
+    assert "Nothing was retried in this period." in page
 
 
 @pytest.mark.slow

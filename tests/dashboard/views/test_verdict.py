@@ -256,7 +256,7 @@ def test_backlog_counts_deferrals_outbox_events_and_retries_separately(
     assert tiles(pages[0])["backlog"][0] == "11"
     for name in ("sleeping", "down", "on-hold"):
         assert matches(viewer, tiles(pages[0])[name][1]) == expected[name]
-    assert "3 for the endpoint" in viewer.get("/subscriptions").text
+    assert "3 waiting for the endpoint" in viewer.get("/subscriptions").text
     assert "4 on hold" in viewer.get("/overview/waiting").text
     monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 2)
     estimate = backlog.count_or_estimate_backlog(records.conn)

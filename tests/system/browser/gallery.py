@@ -53,3 +53,20 @@ def test_take_pictures_of_the_portal(portal_pages, scheme, width):
     for name, page, path in portal_pages(**look):
         page.goto(path)
         save(page, FOLDER / f"{scheme}-{width}" / f"portal-{name}.png")
+
+
+@pytest.mark.parametrize("width", [1280, 320])
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("name", ["ordinary", "busy"])
+def test_take_pictures_of_an_installation(request, new_page, name, scheme, width):
+    installation = request.getfixturevalue(name)
+    look = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
+    page = new_page(at=installation.site, **look)
+    lists = ("overview", "deliveries", "dlq", "replays", "incidents", "subscriptions", "tenants")
+    paths = {each: f"/{each}" for each in lists}
+    for tenant in installation.troubled:
+        (sub, _), *_ = installation.subscriptions_of(tenant)
+        paths[f"subscription-of-{tenant}"] = f"/subscriptions/{sub}"
+    for title, path in paths.items():
+        page.goto(path)
+        save(page, FOLDER / f"{scheme}-{width}" / f"{name}-{title}.png")

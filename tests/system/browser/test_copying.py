@@ -86,6 +86,17 @@ def test_payload_is_copied_byte_for_byte(site: Site, page: Page) -> None:
     assert '"number": 12345678901234567' in page.get_by_test_id("payload").inner_text()
 
 
+@pytest.mark.parametrize("payload", [b'{"a": 1,\r\n "b": 2}\r\n', b"\n  a,b\r\n1,2\r\n\n"])
+def test_a_copy_keeps_line_endings_and_outer_spaces(site, page, payload):
+    sub = site.records.subscription(f"lines {len(payload)}").id
+    (delivery,) = site.records.deliveries(sub)
+    site.records.give_payload(delivery, payload)
+    reveal(page, delivery)
+    page.get_by_role("button", name="Copy the payload").click()
+    expect(page.locator("#announce")).to_have_text("Copied")
+    assert copied(page).encode() == payload
+
+
 def test_copying_works_over_plain_http_without_the_clipboard_api(
     site: Site, page: Page, new_page: Callable[..., Page]
 ) -> None:

@@ -123,9 +123,8 @@ def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_cust
     of_sub = [f"{path}?sub={sub}&from=-1d" for path in SCOPED[:4]]
     others = ("/replays", "/tenants", "/holds", "/audit", "/event-types", "/workers")
     details = (f"/subscriptions/{sub}?from=-1d", f"/tenants/{tenant}?from=-1d")
-    pages = []
-    for path in ("/overview?from=-7d", *SCOPED[1:], "/subscriptions", *of_sub, *others, *details):
-        pages.append((new_page(at=site), path, None))
+    paths = ("/overview?from=-7d", *SCOPED[1:], "/subscriptions", *of_sub, *others, *details)
+    pages = [(new_page(at=site), path, None) for path in paths]
     for path in ("/subscriptions", "/events", "/incidents", "/replays", f"/subscriptions/{sub}"):
         customer, portal = as_customer(site, tenant)
         pages.append((customer, portal + path, customer.context.new_page()))
