@@ -404,6 +404,11 @@ class BulkAction(ABC):
     """Not a column: in a fleet, each node's portion of the action, or None if it is unreachable."""
 
     @property
+    def is_of_discarded(self) -> bool:
+        """Whether it covers deliveries that were discarded."""
+        return self.filter.get("discarded") == ["1"]
+
+    @property
     def nodes_left_out_of_draft(self) -> list[str]:
         """The nodes that were unreachable when the action was drafted."""
         return sorted(name for name, count in (self.nodes or {}).items() if count is None)

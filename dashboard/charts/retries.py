@@ -43,6 +43,7 @@ def read_retry_causes(scope: DeliveryFilter, figures: DeliveryMetrics | None = N
     if total and not scope.sub:
         tail = ops.counted.read_tail(ctx, scope, g.now)
         who = name_causes(scope, tail.causes)
+    unknown = max(0, total - by_failure.total())
     # Customers have one name for all failures on our side.
     groups = group_by(by_failure, presentation.failure_label)
     why = [
@@ -50,10 +51,11 @@ def read_retry_causes(scope: DeliveryFilter, figures: DeliveryMetrics | None = N
             label,
             sum(by_failure[each] for each in failures),
             list_url(replace(scope, failed_with=tuple(failures))),
+            is_whole=not unknown,
         )
         for label, failures in groups.items()
     ]
     why.sort(key=lambda each: -each.total)
-    if unknown := max(0, total - by_failure.total()):
+    if unknown:
         why.append(Share("Cause not recorded", unknown, None))
     return RetryCauses(total, who, why[:_MAX_CAUSES])

@@ -18,6 +18,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import names, presentation, statuses
 from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.dashboard.ui.scope import read_scope
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
 from fencepost.deliveries.filters import (
     FILTER_PARAMETERS,
@@ -47,6 +48,8 @@ _FILTERS_ALLOWED_IN_PORTAL: Final = [
 ]
 # To start a bulk action on this many deliveries or more, the user must type their count.
 MIN_COUNT_FOR_TYPED_CONFIRM: Final = 100
+_DEAD_NOUNS: Final = ("dead letter", "dead letters")
+_DISCARDED_NOUNS: Final = ("discarded delivery", "discarded deliveries")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +96,8 @@ def active_filter_chips(
         for value in values:
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **preserved_params, name: others}
+            if name == "counted":  # the period belongs to the figure, and goes with it
+                rest |= {each: read_scope().get(each) for each in ("from", "to")}
             has_button = name in _FILTER_BAR_PARAMS and not others
             is_in_bar = is_tab if name in statuses.NO_STATUS else has_button
             value_label = _format_filter_value(name, value, names)
@@ -214,9 +219,8 @@ def describe_delivery_filter(scope: DeliveryFilter) -> str:
         if at
     ]
     rest = replace(scope, id=(), sub=(), state=(), err=(), since=None, until=None, discarded=None)
-    if scope.is_sorted_by_dlq_time:
-        subject = "dead letters"
-        singular = "dead letter"
+    if scope.discarded or scope.is_sorted_by_dlq_time:
+        singular, subject = _DISCARDED_NOUNS if scope.discarded else _DEAD_NOUNS
     else:
         subject = "deliveries"
         singular = "delivery"

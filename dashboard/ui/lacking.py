@@ -11,11 +11,13 @@ from flask import g
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.lists import FilterMatchCount, count_matching_deliveries
+from fencepost.dashboard.ui.replay_choice import ANY_TIME
 from fencepost.dashboard.ui.statuses import BACKLOG_PARTS, BacklogPart, list_backlog_parts
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.states import State
 from fencepost.models import MAX_ROWS_COUNTED, Replay
+from fencepost.store.sending import bulk
 from fencepost.store.statistics import backlog
 
 
@@ -29,6 +31,8 @@ class Lacking:
     in_outbox: int
     other_dead: int  # dead letters that the replay's period or filter leaves out
     discarded: FilterMatchCount
+    erased: FilterMatchCount  # those that were discarded because their payloads are gone
+    has_period: bool  # events from other times that were not sent are not counted
 
     @property
     def following_count(self) -> int:
@@ -54,14 +58,19 @@ def read_lacking(dead: Replay) -> Lacking:
     sizes = Counter[str]()
     for each in counts:
         sizes.update({part.name: count for part, count in list_backlog_parts(each)})
-    discarded = replace(scope, state=(State.DLQ,), discarded=True, account=Place.DISCARDED)
+    since = bulk.read_time_in_stored_filter(dead.filter, bulk.FAILED_SINCE_FILTER_KEY)
     return Lacking(
         params=scope.to_params(),
         following=[(part, sizes[part.name]) for part in BACKLOG_PARTS if sizes[part.name]],
         cap=cap,
         in_outbox=in_outbox,
         other_dead=max(0, sum(each.dead for each in counts) - dead.matched),
-        discarded=count_matching_deliveries(
-            ops.deliveries.fill_derived_filter_fields(ctx, discarded)
-        ),
+        discarded=_count_discarded(scope, Place.DISCARDED),
+        erased=_count_discarded(scope, Place.ERASED),
+        has_period=since not in {None, ANY_TIME} or bool({"from", "to"} & dead.filter.keys()),
     )
+
+
+def _count_discarded(scope: DeliveryFilter, place: Place) -> FilterMatchCount:
+    scope = replace(scope, state=(State.DLQ,), discarded=True, account=place)
+    return count_matching_deliveries(ops.deliveries.fill_derived_filter_fields(ctx, scope))

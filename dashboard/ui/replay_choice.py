@@ -81,7 +81,7 @@ def read_choice(main: BulkActionT) -> DraftChoice[BulkActionT]:
 
 def kind_of(replay: BulkAction) -> str:
     """Return which kind a draft of a choice counts."""
-    if replay.filter.get("discarded") == ["1"]:
+    if replay.is_of_discarded:
         return "discarded"
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return "unsent"

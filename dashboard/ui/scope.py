@@ -35,28 +35,31 @@ def keeps_scope() -> bool:
 
 
 def read_scope() -> dict[str, Any]:
-    """Return this request's scope. Nobody picked the period of a figure's list."""
+    """Return this request's scope. A figure's list has the period that was picked in ``picked``."""
     if "scope" not in g:
-        names = _PARAMS[:2] if request.args.get("counted") else _PARAMS
-        given = {name: request.args.getlist(name) for name in names if keeps_scope()}
+        given = {name: request.args.getlist(name) for name in _PARAMS if keeps_scope()}
+        if given and request.args.get("counted"):
+            picked = request.args.getlist("picked")
+            given |= {"from": picked[:1], "to": picked[1:]}
         g.scope = {name: each[0] for name, each in given.items() if len(each) == 1 and each[0]}
     return dict(g.scope)
 
 
 def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
-    """Add the scope to a link to a detail page, unless the link has a period of its own."""
+    """Add the scope to a link to a detail page, and the period to a link to a figure's list."""
     if endpoint in _DETAIL_PAGES and request:
         scope = read_scope()
         if "from" in values:
             scope.pop("to", None)
         values |= scope | values
+    elif endpoint == "deliveries.index" and values.get("counted") and "from" in read_scope():
+        values["picked"] = [read_scope()["from"], read_scope().get("to")]
 
 
 def url_without_scope() -> str:
     """Return this page's address with its other filters alone."""
-    others = {
-        name: values for name, values in request.args.lists() if name not in (*_PARAMS, *_CURSORS)
-    }
+    dropped = (*_PARAMS, *_CURSORS, "picked")
+    others = {name: values for name, values in request.args.lists() if name not in dropped}
     return f"{request.script_root}{request.path}?{urlencode(others, doseq=True)}".rstrip("?")
 
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 from uuid import UUID
@@ -15,13 +16,13 @@ from flask import g, request, url_for
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.models import Tenant, db
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter, parse_status_ranges
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_event_type_globs
 from fencepost.ids import uuid7_timestamp
-from fencepost.store.configuration.tenants import search_tenants_by_id
+from fencepost.store.configuration.subscriptions import list_ids_by_name
+from fencepost.store.configuration.tenants import is_known_tenant, search_tenants_by_id
 from fencepost.store.configuration.typos import list_known_types
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,
@@ -34,10 +35,11 @@ from fencepost.store.history.deliveries import (
     search_exact_then_substring,
 )
 from fencepost.store.lists import MAX_SUCCESS_STATUS
+from fencepost.text import mask_url
 
 _PUNCTUATION: Final = "#\"'“”()[].,;:?!"
 _MAX_WORDS: Final = 4
-_STATUS_PATTERN: Final = re.compile(r"[2-5](xx|[0-9]{2})")
+_STATUS_PATTERN: Final = re.compile(r"(?:http ?)?([2-5](?:xx|[0-9]{2}))")
 _TYPE_OR_URL_PATTERN: Final = re.compile(r"[!-~]*[A-Za-z.][!-~]*")
 _URL_BY_KIND: Final[Mapping[str, Callable[[str], str]]] = {
     "delivery": lambda id_: url_for("deliveries.show", delivery_id=id_),
@@ -167,11 +169,13 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
     text = scope.q or ""
     rest = replace(scope, q=None, ref_hash=())
     meanings = []
-    tenant = None if g.actor.tenant else db.session.get(Tenant, text)
-    if tenant is not None:
+    if not g.actor.tenant and any(ctx.run_on_each_node(partial(is_known_tenant, tenant=text))):
         meanings.append(_as_tenant(scope, text))
-    if _STATUS_PATTERN.fullmatch(text.lower()):
-        codes = parse_status_ranges("q", [text.lower()])
+    tenant, _, name = text.rpartition("/")
+    if tenant and (named := list_ids_by_name(ctx.conn, name, tenant)):
+        meanings.append(Meaning(f"the subscription {text}", replace(rest, sub=tuple(named))))
+    if status := _STATUS_PATTERN.fullmatch(text.lower()):
+        codes = parse_status_ranges("q", [status[1]])
         is_last = is_dlq or codes[0].low <= MAX_SUCCESS_STATUS
         by_status = replace(rest, code=codes) if is_last else replace(rest, failed_with=codes)
         meanings.append(Meaning(f"the status {codes[0]}", by_status))
@@ -181,7 +185,9 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
         meanings.append(Meaning(f"the event type {event_type}", replace(rest, type=(event_type,))))
     if subs := find_subscriptions_by_url(ctx.conn, text):
         label = f"the {'subscription' if len(subs) == 1 else f'{len(subs)} subscriptions'}"
-        meanings.append(Meaning(f"{label} at that address", replace(rest, sub=subs)))
+        has_token = "/" in text and "***" in mask_url(text)
+        where = "at that address, with any token" if has_token else "at that address"
+        meanings.append(Meaning(f"{label} {where}", replace(rest, sub=subs)))
     return meanings
 
 

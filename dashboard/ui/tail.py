@@ -28,6 +28,7 @@ class Share(NamedTuple):
     total: int
     url: str | None
     state: str | None = None  # where most of its time went
+    is_whole: bool = True  # its list has no more than it counted
 
 
 @dataclass(frozen=True, slots=True)

@@ -90,7 +90,7 @@ def _render_discard_page(
         read_choice(discard),
         faults=faults,
         status=status,
-        effect="They will never be sent again, and bulk replays skip them. Nothing is deleted.",
+        effect="Only an operator who selects them can replay them. Nothing is deleted.",
         reasons="in progress, delivered or already discarded",
     )
 

@@ -105,6 +105,7 @@ def _render_flat_list() -> Response:
         ),
         past=None if listing.rows else read_recent_dlq_activity(),
         left_out=_count_outside_period(search.scope),
+        outlook=_read_outlook_if_few(search.scope),
         params=listing.params,
         kept=_SHOW_UNGROUPED_QUERY,
         **_common_template_context(listing.params),
@@ -159,6 +160,7 @@ def _types_context(list_filter: DeliveryFilter, before: Sequence[str] = ()) -> d
     return {
         "grouped": grouped,
         "types": arrange_types(grouped, before),
+        "outlook": _read_outlook_if_few(list_filter),
         "names": subscription_names_by_id(sole_subs, with_tenants=True),
         **_filter_context(list_filter, _BY_TYPE_QUERY, is_empty=not grouped.rows),
     }
@@ -203,6 +205,17 @@ def _read_outlook(
     scope = replace(narrow_to_dead_letters(list_filter), sub=outlook.ready_subs, account=Place.DEAD)
     ready = min(outlook.ready, ops.dead_letters.count_matching_deliveries(ctx, scope))
     return replace(outlook, ready=ready, erased=outlook.ready - ready)
+
+
+def _read_outlook_if_few(list_filter: DeliveryFilter) -> ReplayableCountsByHealth | None:
+    """Count what is ready for a view without groups, unless grouping would slow it down."""
+    everything = narrow_to_dead_letters(DeliveryFilter())
+    if ops.dead_letters.count_matching_deliveries(ctx, everything) > MAX_ROWS_COUNTED:
+        return None
+    grouped, _ = ops.dead_letters.read_groups_and_causes(ctx, list_filter)
+    subs = {row.subscription_id for row in grouped.rows}
+    healths = ops.health.read_subscription_health(ctx, subs)
+    return None if grouped.is_cut else _read_outlook(list_filter, grouped, healths)
 
 
 def _common_template_context(params: Mapping[str, list[str]]) -> dict[str, Any]:

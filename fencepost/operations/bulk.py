@@ -269,6 +269,7 @@ def draft_rest_of_replay(
     may_leave_out: bool = False,
 ) -> Replay:
     """Draft what a stopped or unstarted replay has not reached. See ``replays.redraft_replay``."""
+    _refuse_discarded_to_customer(ctx, id_)
     make = partial(replays.redraft_replay, replay_id=id_, without_delivered=without_delivered)
     with ctx.audited_transaction("replay.draft", id_):
         if ctx.fleet:
@@ -277,6 +278,12 @@ def draft_rest_of_replay(
             )
         with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
+
+
+def _refuse_discarded_to_customer(ctx: OperationContext, replay_id: UUID) -> None:
+    """A customer also sees the replays of an operator who is bound to their tenant."""
+    if ctx.caller.is_customer and get_merged_action(ctx, Replay, replay_id).is_of_discarded:
+        raise ForbiddenError("Customers cannot replay discarded deliveries.")
 
 
 def _filter_to_store(ctx: OperationContext, scope: DeliveryFilter) -> DeliveryFilter:
@@ -321,6 +328,7 @@ def start_drafted_action(
     """
     start: Callable[..., Any] = partial(bulk.start_action, kind=kind, id_=id_, **terms)
     if kind is Replay:
+        _refuse_discarded_to_customer(ctx, id_)
         start = partial(replays.start_replay, replay_id=id_, **terms)
     audited = ctx.audited_transaction(
         f"{kind.thing}.start",

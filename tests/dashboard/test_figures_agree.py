@@ -147,6 +147,7 @@ def find(pattern, page):
 def listed(api, url):
     """Return the deliveries of the list behind a link."""
     query = parse_qs(urlsplit(html.unescape(url)).query)
+    query.pop("picked", None)  # only pages pass it on
     ids, cursor = set(), {}
     while True:
         page = api.get(f"/deliveries?{urlencode(query | cursor, doseq=True)}&limit=100")

@@ -45,7 +45,9 @@ _READ_FACTS = """() => {
   const copy = document.querySelector("main").cloneNode(true);
   const moving = "time, [data-since], [data-due], svg, form.filters, [hidden], .numbers-of";
   for (const each of copy.querySelectorAll(moving)) each.remove();
-  return copy.textContent.replace(/\\s+/g, " ").replace(/[\\d.]+ (ms|s|min|h|d)\\b/g, "");
+  for (const each of copy.querySelectorAll("*")) each.append(" ");
+  const drifting = /[\\d.,]+ (ms|s|min|h|d|an? (minute|hour|day|week|month))\\b/g;
+  return copy.textContent.replace(/\\s+/g, " ").replace(drifting, "");
 }"""
 
 
@@ -179,7 +181,8 @@ def judge_liveness(page, fresh, seconds=LIMIT):
     while True:
         fresh.goto(page.url)
         shown, facts = page.evaluate(_READ_FACTS), fresh.evaluate(_READ_FACTS)
-        if shown == facts or re.search(r"\d+\+? new, show|Show newer events", shown):
+        is_same = sorted(shown.split()) == sorted(facts.split())  # live rows keep their places
+        if is_same or re.search(r"\d+\+? new, show|Show newer events", shown):
             return
         if waited >= seconds:
             pairs = enumerate(zip(shown, facts, strict=False))

@@ -215,6 +215,11 @@ def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     return _audit_and_reload_tenant(conn, "resume", tenant, actor, {})
 
 
+def is_known_tenant(conn: Connection[Any], tenant: str) -> bool:
+    """Return whether a tenant exists or has events."""
+    return bool(fetch_value(conn, _SQL.is_known_tenant, {"id": tenant}))
+
+
 def require_tenant_or_its_data(conn: Connection[Any], tenant: str) -> str:
     """Return a tenant's id. Raise NotFoundError unless it exists, or has events or refused rows."""
     id_ = check_tenant_id(tenant)

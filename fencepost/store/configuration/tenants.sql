@@ -84,6 +84,10 @@ INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO 
 SELECT EXISTS (SELECT FROM webhook_events WHERE tenant = %(id)s)
     OR EXISTS (SELECT FROM webhook_source_refusals WHERE tenant = %(id)s AND state <> 'discarded')
 
+-- name: is_known_tenant
+SELECT EXISTS (SELECT FROM webhook_tenants WHERE id = %(id)s)
+    OR (SELECT true FROM webhook_events WHERE tenant = %(id)s ORDER BY tenant, id LIMIT 1) IS TRUE
+
 -- name: has_sources
 SELECT EXISTS (SELECT FROM webhook_sources)
 

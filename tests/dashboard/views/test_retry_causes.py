@@ -14,7 +14,9 @@ from support.transitions import fail, roll
 def causes(page, title="Retries by cause"):
     """Return the count and the link of each cause, by its name."""
     shares = page.partition(f'<ul aria-label="{title}">')[2].partition("</ul>")[0]
-    found = re.findall(r'(?:href="([^"]+)"|"muted")>\s*<b><bdi>(.*?)</bdi></b>: (\d+)', shares)
+    found = re.findall(
+        r'(?:href="([^"]+)"|"muted")>\s*<b><bdi>(.*?)</bdi></b>: ((?:at least )?\d+)', shares
+    )
     return {name: (count, html.unescape(url)) for url, name, count in found}
 
 
@@ -84,4 +86,4 @@ def test_retries_that_an_earlier_release_counted_have_no_cause(viewer, records):
     roll(records.conn)
     now = records.value("SELECT fencepost_now() - interval '2 min'")
     add_minute(records, sub, now, ended=4, delivered=4, retries=4)
-    assert counts(viewer.get("/overview").text) == {"503": "1", "Cause not recorded": "4"}
+    assert counts(viewer.get("/overview").text) == {"503": "at least 1", "Cause not recorded": "4"}

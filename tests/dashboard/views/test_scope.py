@@ -6,6 +6,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from support.dashboard import tiles
 from support.factories import pass_time
 from support.transitions import make_failing
 
@@ -67,3 +68,16 @@ def test_scope_survives_the_tab_of_replays(viewer):
     for path, other in (("/dlq", "/replays"), ("/replays", "/dlq")):
         page = viewer.get(f"{path}?tenant=acme&from=-6h").text
         assert f'<a href="{other}?tenant=acme&amp;from=-6h" data-scoped>' in page
+
+
+@pytest.mark.parametrize("period", [{}, {"from": ["-1d"]}, {"from": ["-7d"], "to": ["-1s"]}])
+def test_a_figures_list_passes_on_the_period_that_was_picked_and_not_its_own(
+    viewer, records, period
+):
+    records.send(records.deliveries(records.subscription().id)[0], 200)
+    figure = tiles(viewer.get("/overview", query_string=period).text)["delivered"][1]
+    page = viewer.get(figure).text
+    assert navigation(page)["/dlq"] == period
+    chips = page.partition('aria-label="Active filters"')[2]
+    without_figure = html.unescape(re.search(r'href="([^"]+)"', chips)[1])
+    assert parse_qs(urlsplit(without_figure).query) == period

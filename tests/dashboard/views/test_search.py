@@ -10,6 +10,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.store.history import deliveries
+from support.factories import fan_out
 from support.records import Records
 
 
@@ -123,6 +124,8 @@ def test_search_at_its_scan_limit_links_to_older_events(
         "invoice.overdue",
         "Invoice.Overdue",
         "503",
+        "HTTP 503",
+        "4711/wanted",
         "5xx",
         "4711",
         "127.0.0.1",
@@ -148,3 +151,11 @@ def test_a_number_with_two_meanings_shows_one_and_links_to_the_other(viewer, rec
     page = log(viewer, "503")
     assert "the tenant 503" in page.partition('data-testid="meant"')[2].partition("</p>")[0]
     assert 'href="/deliveries?failed_with=503"' in page.partition('data-testid="also-meant"')[2]
+
+
+def test_a_customer_without_an_endpoint_is_found(viewer, records):
+    records.value("SELECT webhook_publish('a.b', '{}', tenant => '4711')")
+    fan_out(records.conn)
+    page = log(viewer, "4711")
+    assert "the tenant 4711" in page
+    assert page.count("Not sent") > log(viewer, "4712").count("Not sent")

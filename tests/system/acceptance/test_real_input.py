@@ -196,7 +196,7 @@ def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
     shown = f"{count:,}"
     expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {count + BYSTANDERS:,} that")
     choose(page, "Subscription", endpoint.name)
-    expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {shown} that match")
+    expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {shown}…")
     assert f"sub={endpoint.id}" in page.url
     page.get_by_test_id("replay-all").click()
     draft = page.get_by_test_id("replay-draft")

@@ -89,7 +89,8 @@ def test_one_click_on_p99_names_the_endpoint_and_the_state(overview):
 
 @pytest.mark.parametrize("chart", ["#durations", "#retries"])
 def test_one_click_on_a_spike_opens_its_deliveries(overview, chart):
-    overview.locator(f"{chart} .hits a").first.click()
+    step_of_the_three = overview.locator(f"{chart} .hits g", has_text=re.compile(r"of 3\b"))
+    step_of_the_three.locator("a").last.click()
     expect(overview.locator("#rows tr").first).to_contain_text("200 on attempt 2")
 
 
@@ -170,7 +171,7 @@ def test_ticking_a_kind_changes_the_button(shop, overview):
     page.goto(f"/subscriptions/{sub}")
     page.locator(".head").get_by_role("button", name="Replay…").click()
     page.get_by_label("Reason").fill("repaired")
-    page.get_by_label("Retrying").check()
+    page.get_by_label("Try 1 of them now").check()
     page.get_by_role("button", name="Replay 3", exact=True).click()
     page.wait_for_url("**/replays")
     assert records.value("SELECT sum(eligible) FROM webhook_replays WHERE reason = 'repaired'") == 3

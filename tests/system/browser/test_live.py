@@ -39,7 +39,7 @@ def test_a_timeline_grows_without_a_reload(site: Site, page: Page) -> None:
     expect(page.locator("#attempt-1 .open-bar")).to_be_visible()
     records.settle(lease, 503)
     expect(rows).to_have_count(6)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("Retrying")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Waiting to retry")
     records.send(delivery, 200, "worker-b")
     expect(rows).to_have_count(9)
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
@@ -140,7 +140,7 @@ def test_list_keeps_scroll_and_focus_and_shows_a_count_of_new_rows(site: Site, p
     top = link.bounding_box()["y"]
     page.locator(".range").evaluate("e => e.open = true")
     records.send(first, 503)
-    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("Retrying")
+    expect(page.get_by_test_id(f"row-{first}")).to_contain_text("Waiting to retry")
     records.deliveries(sub.id, 2)
     expect(page.locator("#new-rows")).to_contain_text("2 new, show")
     assert page.locator("#rows tr").count() == 30
@@ -170,7 +170,7 @@ def test_pausing_live_updates_stops_requests_even_after_a_reload(site: Site, pag
     assert not [url for url in asked if "/live?" in url or "/_f/" in url]
     page.keyboard.press("p")
     live(page)
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("Retrying")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Queued")
 
 
 @pytest.mark.check(5)

@@ -150,12 +150,12 @@ def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Pag
     page.goto("/deliveries")
     choose(page, "Subscription", "filtered one")
     expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
-    page.wait_for_url(f"**/deliveries?sub={sub.id}&from=-1d")
+    page.wait_for_url(f"**/deliveries?sub={sub.id}")
     expect(page.locator("#announce")).to_contain_text("4 shown")
     expect(page.locator("[data-shows=sub] summary")).to_have_text("Subscription filtered one")
     page.get_by_role("link", name="Delivered", exact=True).click()
     expect(page.get_by_test_id("list-count")).to_contain_text("1 matches.")
-    page.wait_for_url(f"**/deliveries?from=-1d&sub={sub.id}&state=delivered")
+    page.wait_for_url(f"**/deliveries?sub={sub.id}&state=delivered")
     expect(page.locator("[data-shows=sub] summary")).to_have_text("Subscription filtered one")
     assert page.locator("html").count() == 1
     page.get_by_test_id(f"row-{sent}").get_by_role("link").first.click()
@@ -181,7 +181,7 @@ def test_typing_in_a_filter_is_debounced_and_keeps_the_focus(site: Site, page: P
     box.press_sequentially("order", delay=20)
     expect(page.get_by_test_id("list-count")).to_contain_text("0 match.")
     box.press_sequentially(".x", delay=20)
-    page.wait_for_url("**/deliveries?type=order.x&from=-1d")
+    page.wait_for_url("**/deliveries?type=order.x")
     expect(box).to_be_focused()
     # Each is redirected once, to the URL with its instants.
     assert len([one for one in asked if "/_f/" not in one.url and not one.redirected_from]) <= 3

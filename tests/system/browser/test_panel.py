@@ -52,7 +52,7 @@ def test_panel_url_can_be_shared_and_opens_the_full_page_without_javascript(page
     other.goto(page.url)
     shows(other, ids[1])
     plain.goto(page.url)
-    plain.wait_for_url(f"**/deliveries/{ids[1]}")
+    plain.wait_for_url(f"**/deliveries/{ids[1]}?*")
 
 
 @pytest.mark.check(2)
@@ -75,7 +75,7 @@ def test_row_and_panel_update_live(site, page):
 def test_on_a_phone_a_row_leads_to_its_page(page, ids):
     page.set_viewport_size({"width": 390, "height": 800})
     page.locator(f"#row-{ids[0]} .outcome").click()
-    page.wait_for_url(f"**/deliveries/{ids[0]}")
+    page.wait_for_url(f"**/deliveries/{ids[0]}?*")
 
 
 @pytest.mark.check(13)
@@ -88,7 +88,7 @@ def test_a_picker_takes_the_best_match_and_gives_the_focus_back(site, page):
     expect(page.get_by_role("searchbox", name="Find: tenant")).to_be_focused()
     page.keyboard.type("picked")
     page.keyboard.press("Enter")
-    page.wait_for_url("**/deliveries?tenant=picked&from=-1d")
+    page.wait_for_url("**/deliveries?tenant=picked")
     expect(button).to_have_text("Tenant picked")
     expect(button).to_be_focused()
     expect(page.locator(".drop[open]")).to_have_count(0)

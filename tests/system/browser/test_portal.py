@@ -187,6 +187,7 @@ def test_two_tabs_keep_their_tenants_and_forms_when_sessions_end(strict_page, se
     frame.get_by_role("link", name="Done").click()  # a link survives the new login
     expect(frame.get_by_role("heading", name="globex.example.test")).to_be_visible()
     frame.wait_for_load_state()
+    frame.get_by_text("More", exact=True).click()
     frame.get_by_role("link", name="Pause").click()
     frame.get_by_label("Reason").fill("moving house")
     end_sessions(records, "globex")

@@ -24,7 +24,7 @@ def test_replaying_all_matches_requires_typing_the_exact_count(site: Site, page:
     records.dead(other.id, 3)
     page.goto("/dlq")
     choose(page, "Subscription", "to replay")
-    expect(page.get_by_test_id("replay-all")).to_contain_text("Replay all 112 that match")
+    expect(page.get_by_test_id("replay-all")).to_contain_text("Replay all 112…")
     page.get_by_test_id("replay-all").click()
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_test_id("count-dead")).to_have_text("112")
@@ -90,7 +90,7 @@ def test_single_delivery_is_replayed_with_the_keyboard_alone(site: Site, page: P
     expect(dialog.get_by_label("Reason")).to_be_focused()
     page.keyboard.type("g q j k")  # typing triggers nothing
     page.keyboard.press("Enter")
-    expect(page.get_by_test_id("delivery-state")).to_contain_text("Retrying")
+    expect(page.get_by_test_id("delivery-state")).to_contain_text("Queued")
     expect(page.locator("#lines")).to_contain_text("g q j k")
     assert count(site, "webhook_deliveries WHERE current_state = 'RETRIED'"
                  " AND subscription_id = %s", sub.id) == 1  # fmt: skip

@@ -75,9 +75,10 @@ def test_cross_site_frames_each_keep_their_own_tenant(browser, sender, product):
         records.send(sent, 200)
         expect(acme.locator("main")).to_contain_text("by.stream")
 
+        acme.get_by_text("More", exact=True).click()
         acme.get_by_role("link", name="Pause").click()
         acme.get_by_role("dialog").get_by_role("button", name="Pause", exact=True).click()
-        expect(acme.locator("main").get_by_role("link", name="Pause")).to_have_count(0)
+        expect(acme.locator("main").get_by_role("link", name="Resume")).to_be_visible()
         expect(acme.locator("main")).to_contain_text("Paused")
         assert (
             records.value("SELECT state FROM webhook_subscriptions WHERE id = %s", sub) == "paused"

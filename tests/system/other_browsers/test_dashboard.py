@@ -86,7 +86,7 @@ def test_dead_letters_are_filtered_and_replayed(user, live, engine):
     user.click("[data-shows=sub] summary")
     user.type("[data-shows=sub] [data-finds]", name)
     user.click("[data-shows=sub] label:has([data-match])", name)
-    user.click("[data-testid=replay-all]", "Replay all 3 that match")
+    user.click("[data-testid=replay-all]", "Replay all 3…")
     user.type("dialog [name=reason]", "they repaired it")
     assert f"sub={subscriptions[name]}" in user.driver.current_url
     user.click("[data-testid=replay-start]")
