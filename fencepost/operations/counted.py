@@ -41,6 +41,7 @@ from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.statistics import counted
 from fencepost.store.statistics.figures import (
+    NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
     read_metrics_by_subscription,
     read_rolled_up_until,
@@ -169,8 +170,9 @@ def _count_in_whole_window(
     ctx: OperationContext, figure: Figure, partial_totals: Counter[UUID]
 ) -> Counter[UUID]:
     candidates = [sub for sub, _ in partial_totals.most_common(MAX_CAUSES * _CANDIDATES_PER_CAUSE)]
+    measures = figure.measures if figure.cells else NO_DURATIONS_OR_DLQ_REASONS
     metrics = QueryBatch(ctx).add_query(
-        read_metrics_by_subscription, figure.window, candidates, of=figure.measures
+        read_metrics_by_subscription, figure.window, candidates, of=measures
     )()
     return Counter({sub: figure.count_in(each) for sub, each in metrics.items()})
 

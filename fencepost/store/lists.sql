@@ -154,7 +154,9 @@ a.state = 'DLQ' AND b.state <> 'DISCARDED'
 a.state = 'REPLAYED' AND ({is_brought_forward(a)}) IS NOT TRUE
 
 -- name: is_counted_as_retried
-b.state = 'ATTEMPTED' AND b.detail ->> 'attempt' <> '1' AND ({is_local_error(a)}) IS NOT TRUE
+-- The first line only saves lookups: no such row follows an attempt, and no retry ends so early.
+a.seq > 5 AND a.state NOT IN ('LEASED', 'ATTEMPTED', 'RETRIED', 'DLQ')
+AND b.state = 'ATTEMPTED' AND b.detail ->> 'attempt' <> '1' AND ({is_local_error(a)}) IS NOT TRUE
 AND {ends_no_replay(a)} AND (SELECT {cause} FROM {earlier_outcome(a)}) IS TRUE
 
 -- name: is_counted_as_expired

@@ -560,7 +560,8 @@ def find_last_row_to_scan(
 
 def max_rows_to_scan(scope: DeliveryFilter) -> int:
     """Return the most rows that one page of a list with this filter may scan."""
-    if scope.worker is not None or scope.counted in DURATION_STATISTIC_NAMES:
+    is_by_trail = scope.counted in {*DURATION_STATISTIC_NAMES, "retried"}
+    if is_by_trail or scope.worker is not None or scope.failed_with:
         return TRAIL_LOOKUP_SCAN_LIMIT
     if scope.is_bound or len(scope.tenant) == 1:
         return SINGLE_TENANT_SCAN_LIMIT
