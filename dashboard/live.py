@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 _POLL_FAILURE_BACKOFF_SECONDS: Final = 5.0
 _QUIET_EXTRA_INTERVALS: Final = 1.5  # after a poll that found nothing, the next is so much later
+_FLEET_RECHECK_SECONDS: Final = 30.0  # an open page's own requests usually check sooner
 TICK_SIGNAL: Final = "tick"
 """Something may have changed that is not in the trail."""
 # A poll of the fleet waits this long for each node. A later poll collects a slower node's result.
@@ -405,7 +406,7 @@ class FleetPoller:
     def poll_changes(self, query: PollTargets) -> PollResult:
         """Return the changes that nodes have reported since the last poll."""
         before = self.last_poll_ok_by_node
-        fleet = self._pools.fleet()
+        fleet = self._pools.fleet(recheck_seconds=_FLEET_RECHECK_SECONDS)
         self._node_pollers = {
             node: self._node_pollers.get(node) or _NodeChangePoller(node, self._pools)
             for node in fleet

@@ -253,9 +253,9 @@ class FleetConnectionPools:
         self._read_at = -math.inf
         self._is_closed = False
 
-    def fleet(self) -> Fleet:
+    def fleet(self, *, recheck_seconds: float = _FLEET_RECHECK_SECONDS) -> Fleet:
         """Return the nodes. Check every few seconds whether a single database joined a fleet."""
-        if not self.known and time.monotonic() - self._read_at > _FLEET_RECHECK_SECONDS:
+        if not self.known and time.monotonic() - self._read_at > recheck_seconds:
             # Set the time before reading, so that other threads do not also read the node list.
             # Until it has been read once, let them: they have no list to use meanwhile.
             if self._read_at > -math.inf:
