@@ -35,6 +35,7 @@ from history_rows import (
     uuid,
 )
 
+from fencepost.deliveries.filters import StatusCodeRange
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.ids import uuid7
@@ -44,6 +45,7 @@ from fencepost.stats.figures import (
     DURATION_KIND_BY_SEGMENT,
     DURATION_KIND_BY_WAIT_REASON,
     DurationKind,
+    cells_of_retry_cause,
 )
 
 _FAILING_EVERY, _FIRST_FAILING = 7, 3  # every seventh customer often fails, starting at rank 3
@@ -341,7 +343,7 @@ class Delivery:
     """One delivery. Each method makes a legal transition and records its trail and rollups."""
 
     __slots__ = (
-        "_figures", "_head", "_is_replayed", "_until", "at", "attempts",
+        "_cause_cell", "_figures", "_head", "_is_replayed", "_until", "at", "attempts",
         "budget_start", "created_at", "dead_at", "dead_reason", "discarded_at", "due",
         "expiries", "first_attempt_at", "last_error", "last_status", "number", "received_at",
         "replay_id", "seq", "state", "token", "trail", "worker",
@@ -353,6 +355,7 @@ class Delivery:
         self._head: Final = rows.TRAIL_HEAD + uuid(id_)
         self._until: Final = until
         self._is_replayed = False
+        self._cause_cell = 0  # counts the next retry
         self.trail: Final[list[bytes]] = []
         self.seq = self.attempts = self.budget_start = self.token = self.expiries = 0
         self.at = self.received_at = self.created_at = self.due = 0
@@ -418,6 +421,8 @@ class Delivery:
         took = at - self.at
         self._count_attempt_end(at, rows.FAILED)
         self.last_status, self.last_error, self.expiries = status, error, 0
+        cause = StatusCodeRange(status, status) if status else error
+        (self._cause_cell,) = cells_of_retry_cause(cause)
         response = rows.response(status, message, took // 1000)
         self._row(
             Fact.FAILED,
@@ -437,6 +442,7 @@ class Delivery:
         self._count_attempt_end(at, rows.LEASE_EXPIRIES)
         self.expiries += 1
         self.last_error = ErrorClass.LEASE_EXPIRED
+        (self._cause_cell,) = cells_of_retry_cause(ErrorClass.LEASE_EXPIRED)
         detail = jsonb({"from_state": self.state, "expiries": self.expiries})
         self._row(Fact.LEASE_EXPIRED, at, worker=self.worker, detail=detail)
         self._retry(at, 0, worker=reaper, reason="lease_expired")
@@ -504,7 +510,7 @@ class Delivery:
 
     def _count_attempt_end(self, at: int, *cells: int) -> None:
         """Count a finished attempt."""
-        retries = (rows.RETRIES,) if self.attempts > 1 else ()
+        retries = (rows.RETRIES, self._cause_cell) if self.attempts > 1 else ()
         ended = () if self._is_replayed and self.used == 1 else (rows.ENDED, *retries)
         self._count(at, *ended, *cells, cell_of(_IN_FLIGHT, at - self.at))
 

@@ -57,7 +57,7 @@ ROLLUP_COLUMNS: Final = f"subscription_id minutes starts_at {' '.join(COUNTERS)}
 """While collecting, counters are stored as cells with negative numbers."""
 
 _ALL_SUBSCRIPTIONS_ID: Final = bytes(16)
-_BITS: Final = 14  # enough for every cell and counter
+_BITS: Final = 20  # enough for every cell and counter
 _SHIFT: Final = len(COUNTERS)
 
 

@@ -304,10 +304,10 @@
     u: nextTimeForm,
     c: copyId,
     i: () => click("[data-rescale]"),
-    r: () =>
-      click(
-        document.querySelector("#panel:not([hidden])") ? "#panel [data-replay]" : "[data-replay]",
-      ),
+    r: () => {
+      const within = document.querySelector("#panel:not([hidden])") ? "#panel" : "#selection";
+      click(`${document.querySelector(within) ? within : ""} [data-replay]`);
+    },
     ".": () => click("#new-rows button, #new-rows a"),
   };
 

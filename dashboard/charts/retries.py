@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from heapq import nlargest
+from operator import attrgetter
 from typing import Final
 
 from flask import g
@@ -55,7 +57,7 @@ def read_retry_causes(scope: DeliveryFilter, figures: DeliveryMetrics | None = N
         )
         for label, failures in groups.items()
     ]
-    why.sort(key=lambda each: -each.total)
+    why = nlargest(_MAX_CAUSES, why, key=attrgetter("total"))
     if unknown:
         why.append(Share("Cause not recorded", unknown, None))
-    return RetryCauses(total, who, why[:_MAX_CAUSES])
+    return RetryCauses(total, who, why)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
@@ -56,6 +57,8 @@ from fencepost.store.statistics.figures import (
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW_ROWS_COUNTED: Final = 100
 LAST_PAGE_CURSOR: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
+# Up to 0.7.0 the plain list had one of these periods, which is in its cursors but not its address.
+_WINDOWS_OF_RELEASED_CURSORS: Final = [timedelta(hours=hours) for hours in (1, 24, 168, 720)]
 _ESTIMATE_SIGNIFICANT_DIGITS: Final = 3  # an estimated match count is rounded to this many digits
 
 
@@ -255,7 +258,14 @@ def _fetch_or_look_up(
 
 
 def _read_place(fingerprint: str, after: str | None, before: str | None) -> dict[str, Any]:
-    read = partial(process_services().cursor_codec().decode, scope=fingerprint)
+    def read(cursor: str | None, field: str) -> KeysetPosition | None:
+        decode = partial(process_services().cursor_codec().decode, cursor, field=field)
+        if fingerprint == DeliveryFilter().fingerprint():
+            for window in _WINDOWS_OF_RELEASED_CURSORS:
+                with suppress(InvalidInputError):
+                    return decode(scope=DeliveryFilter(since=window).fingerprint())
+        return decode(scope=fingerprint)
+
     is_from_end = before == LAST_PAGE_CURSOR
     return {
         "after": read(after, field="after"),

@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 from flask import g, request
 
 from fencepost.dashboard.runtime import is_portal_request
+from fencepost.dashboard.ui.window import SINCE_LAST_SUCCESS_CHOICE
 
 _PAGES: Final = frozenset(
     {"overview.index", "incidents.index", "deliveries.index", "dlq.index", "replays.index"}
@@ -18,6 +19,7 @@ _DETAIL_PAGES: Final = frozenset(
 """They show one thing, and pass the scope on."""
 _BLUEPRINTS: Final = frozenset({"overview", "incidents", "deliveries", "dlq"})
 _PARAMS: Final = ("tenant", "sub", "from", "to")
+_NOTHING_PICKED: Final = "none"
 _CURSORS: Final = ("after", "before")
 
 
@@ -35,25 +37,35 @@ def keeps_scope() -> bool:
 
 
 def read_scope() -> dict[str, Any]:
-    """Return this request's scope. A figure's list has the period that was picked in ``picked``."""
+    """Return this request's scope. If a link chose the period, ``picked`` has the person's own."""
     if "scope" not in g:
         given = {name: request.args.getlist(name) for name in _PARAMS if keeps_scope()}
-        if given and request.args.get("counted"):
-            picked = request.args.getlist("picked")
+        if given and (request.args.get("counted") or "picked" in request.args):
+            picked = [each for each in request.args.getlist("picked") if each != _NOTHING_PICKED]
             given |= {"from": picked[:1], "to": picked[1:]}
         g.scope = {name: each[0] for name, each in given.items() if len(each) == 1 and each[0]}
     return dict(g.scope)
 
 
 def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
-    """Add the scope to a link to a detail page, and the period to a link to a figure's list."""
+    """Add the scope to a link to a detail page, and ``picked`` to a link that chooses a period."""
     if endpoint in _DETAIL_PAGES and request:
         scope = read_scope()
         if "from" in values:
             scope.pop("to", None)
         values |= scope | values
-    elif endpoint == "deliveries.index" and values.get("counted") and "from" in read_scope():
-        values["picked"] = [read_scope()["from"], read_scope().get("to")]
+    elif endpoint == "deliveries.index" and request and _chooses_period(values):
+        scope = read_scope()
+        if "from" in scope:
+            values["picked"] = [scope["from"], scope.get("to")]
+        elif not values.get("counted"):
+            values["picked"] = _NOTHING_PICKED
+
+
+def _chooses_period(values: dict[str, Any]) -> bool:
+    """Return whether a link has the period of a figure or an outage, or keeps such a period."""
+    is_kept = "picked" in request.args and values.get("from") == request.args.getlist("from")
+    return bool(values.get("counted")) or is_kept or values.get("from") == SINCE_LAST_SUCCESS_CHOICE
 
 
 def url_without_scope() -> str:

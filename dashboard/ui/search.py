@@ -39,7 +39,8 @@ from fencepost.text import mask_url
 
 _PUNCTUATION: Final = "#\"'“”()[].,;:?!"
 _MAX_WORDS: Final = 4
-_STATUS_PATTERN: Final = re.compile(r"(?:http ?)?([2-5](?:xx|[0-9]{2}))")
+_STATUS_PATTERN: Final = re.compile(r"(?:(?:http|status) ?)?([2-5](?:xx|[0-9]{2}))")
+_TENANT_WORD_PATTERN: Final = re.compile(r"^(customer|tenant) ", re.IGNORECASE)
 _TYPE_OR_URL_PATTERN: Final = re.compile(r"[!-~]*[A-Za-z.][!-~]*")
 _URL_BY_KIND: Final[Mapping[str, Callable[[str], str]]] = {
     "delivery": lambda id_: url_for("deliveries.show", delivery_id=id_),
@@ -169,8 +170,9 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
     text = scope.q or ""
     rest = replace(scope, q=None, ref_hash=())
     meanings = []
-    if not g.actor.tenant and any(ctx.run_on_each_node(partial(is_known_tenant, tenant=text))):
-        meanings.append(_as_tenant(scope, text))
+    tenant = _TENANT_WORD_PATTERN.sub("", text)
+    if not g.actor.tenant and any(ctx.run_on_each_node(partial(is_known_tenant, tenant=tenant))):
+        meanings.append(_as_tenant(scope, tenant))
     tenant, _, name = text.rpartition("/")
     if tenant and (named := list_ids_by_name(ctx.conn, name, tenant)):
         meanings.append(Meaning(f"the subscription {text}", replace(rest, sub=tuple(named))))

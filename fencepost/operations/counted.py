@@ -111,7 +111,10 @@ def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Ta
 def count_retries_by_cause(
     ctx: OperationContext, scope: DeliveryFilter, now: datetime, metrics: DeliveryMetrics | None
 ) -> tuple[int, Counter[StatusCodeRange | ErrorClass]]:
-    """Count the retries of a filter, in all and by cause. Pass its ``metrics`` if loaded."""
+    """Count the retries of a filter, in all and by cause. Pass its ``metrics`` if loaded.
+
+    Those of one cause cannot be counted in a period in which some causes were not recorded.
+    """
     figure = _figure_of(ctx, scope, now)
     if metrics is None:
         metrics = QueryBatch(ctx, figure.tenant).add_query(
@@ -122,6 +125,8 @@ def count_retries_by_cause(
             tenant=figure.tenant,
         )()
     if figure.retry_causes:
+        if metrics.retries > metrics.retries_by_cause.total():
+            return 0, Counter()
         cells = {cell: count for cell, count in metrics.cells.items() if figure.has_cell(cell)}
         metrics = DeliveryMetrics(cells=cells)
     return figure.count_in(metrics), metrics.retries_by_cause

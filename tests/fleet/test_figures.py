@@ -67,10 +67,6 @@ def play(owner, places, catch_up):
         " WHERE current_state = 'RETRIED'"
     )
     fast.records.send(fast.records.deliveries(subs["zeta-in"])[0], 200, "worker-2")
-    for node in places:
-        (retried,) = node.records.deliveries(subs["all"])
-        for status in (503, 200):
-            node.records.send(retried, status, "worker-2")
     for node, name, count in ((first, "all", 2), (slow, "all", 2), (fast, "zeta-in", 3)):
         node.records.deliveries(subs[name], count)
     return subs
@@ -156,7 +152,6 @@ def test_fleet_pages_match_a_single_database(staged, clients):
         f"/overview?{window}&vs=previous",
         f"/overview?{window}&tenant=acme",
         f"/deliveries?{window}&counted=in_flight&min_ms=10",
-        "/deliveries?from=-1h&counted=retried&failed_with=503",
         *(f"/subscriptions?{window}&sort={sort}" for sort in ("failing", "waiting", "p95", "dlq")),
         "/subscriptions?state=failing&" + window,
         "/subscriptions/{all}?" + window,
@@ -173,7 +168,6 @@ def test_fleet_pages_match_a_single_database(staged, clients):
         assert many == one, path
     page = get(clients[1], staged.sides[1], "/overview").text
     assert (tiles(page)["waiting"][0], tiles(page)["dlq"][0]) == ("7", "10")
-    assert "<bdi>503</bdi></b>: 3" in page
     waiting = get(clients[1], staged.sides[1], "/overview/waiting").text
     due = re.findall(r'<time datetime="([^"]+)"', waiting)
     assert (waiting.count('<tr id="row-'), due) == (7, sorted(due))
@@ -355,7 +349,23 @@ def test_tail_is_found_when_its_rollups_are_on_another_node(fleet, new_app, monk
         fleet.a.rows(f"INSERT INTO webhook_rollups VALUES ({', '.join(['%s'] * len(row))})", *row)
     page = client.get("/deliveries?counted=total&min_ms=500000").text
     assert re.findall(r'<tr id="row-([^"]+)"', page) == [str(slow)]
-    assert "orders</b>: 1 of 1, waiting for a worker" in page
+    assert "orders</bdi></b>: 1 of 1, waiting for a worker" in page
+
+
+def test_the_causes_of_retries_are_added_up_across_nodes(fleet, new_app):
+    sub = fleet.a.records.subscription().id
+    client = new_app(fleet.a).test_client()
+    client.set_cookie("fencepost_session", fleet.a.records.user())
+    fleet.catch_up()
+    for node, count in ((fleet.a, 1), (fleet.b, 2)):
+        for delivery in node.records.deliveries(sub, count):
+            for status in (503, 200):
+                node.records.send(delivery, status)
+        roll(node.records.conn)
+    page = client.get("/overview").text
+    assert "<bdi>orders</bdi></b>: 3" in page
+    link = re.search(r'href="([^"]+)">\s*<b><bdi>503</bdi></b>: 3', page)[1]
+    assert client.get(html.unescape(link)).text.count('<tr id="row-') == 3
 
 
 def test_a_success_on_one_node_ends_only_the_failures_before_it():

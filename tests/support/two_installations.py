@@ -15,6 +15,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.settings import Settings
 from fencepost.store.connections import connect
 from support.dashboard import Site, stop
+from support.factories import stop_time
 from support.ordinary import OrdinaryWeek
 from support.transitions import roll
 
@@ -27,7 +28,7 @@ _LOOPBACK = {
 
 @dataclass
 class Installation:
-    """A dashboard whose workers stand still, and the tenants that have had trouble."""
+    """A dashboard whose workers and clock stand still, and the tenants that have had trouble."""
 
     site: Site
     troubled: list[str]
@@ -80,6 +81,7 @@ def busy(make_site):
         say=print,
     )
     roll(site.records.conn)
+    stop_time(site.records.conn, site.records.value("SELECT fencepost_now()"))
     site.records.beat()
     site.records.conn.execute("UPDATE webhook_workers SET beat_at = '2100-01-01'")
     return Installation(site, [DOWN_ENDPOINT.tenant, "acme"])

@@ -189,10 +189,9 @@ UNION ALL
 -- name: find_subscriptions_by_url
 -- An address ends where a port, a segment of the path or a query begins.
 SELECT s.id, rtrim(split_part(u.address, '?', 1), '/') = %(address)s AS is_exact
-  FROM (SELECT id, endpoint_masked, removed_at FROM webhook_subscriptions ORDER BY id DESC LIMIT %(names)s) s
+  FROM (SELECT id, endpoint_masked FROM webhook_subscriptions ORDER BY id DESC LIMIT %(names)s) s
  CROSS JOIN LATERAL (SELECT split_part(s.endpoint_masked, '://', 2) AS address) u
  WHERE starts_with(u.address, %(address)s) AND substr(u.address, length(%(address)s) + 1, 1) IN ('', ':', '/', '?')
-   AND s.removed_at IS NULL
  ORDER BY is_exact DESC
  LIMIT %(limit)s
 

@@ -20,8 +20,8 @@ def causes(page, title="Retries by cause"):
     return {name: (count, html.unescape(url)) for url, name, count in found}
 
 
-def counts(page, title="Retries by cause"):
-    return {name: count for name, (count, _) in causes(page, title).items()}
+def counts(found):
+    return {name: count for name, (count, _) in found.items()}
 
 
 def retry(records, sub, count, *statuses):
@@ -53,7 +53,7 @@ def test_a_status_opens_the_deliveries_that_succeeded_later(app, viewer, records
     roll(records.conn)
     for path in ("/overview", f"/subscriptions/{sub}", "/deliveries?counted=retried&from=-1h"):
         found = causes(viewer.get(path).text)
-        assert {name: count for name, (count, _) in found.items()} == {"503": "8", "429": "2"}
+        assert counts(found) == {"503": "8", "429": "2"}
         assert [matches(viewer, url) for _, url in found.values()] == ["8", "2"]
     api = Api(app.test_client(), {"admin": records.token("admin")})
     for query, expected in (("failed_with=503", 8), ("failed_with=4xx", 2), ("code=503", 0)):
@@ -86,4 +86,6 @@ def test_retries_that_an_earlier_release_counted_have_no_cause(viewer, records):
     roll(records.conn)
     now = records.value("SELECT fencepost_now() - interval '2 min'")
     add_minute(records, sub, now, ended=4, delivered=4, retries=4)
-    assert counts(viewer.get("/overview").text) == {"503": "at least 1", "Cause not recorded": "4"}
+    found = causes(viewer.get("/overview").text)
+    assert counts(found) == {"503": "at least 1", "Cause not recorded": "4"}
+    assert 'data-testid="retrying"' not in viewer.get(found["503"][1]).text

@@ -81,3 +81,12 @@ def test_a_figures_list_passes_on_the_period_that_was_picked_and_not_its_own(
     chips = page.partition('aria-label="Active filters"')[2]
     without_figure = html.unescape(re.search(r'href="([^"]+)"', chips)[1])
     assert parse_qs(urlsplit(without_figure).query) == period
+
+
+def test_the_period_of_an_outages_link_stays_on_its_list(viewer, records):
+    make_failing(records, records.subscription(tenant="acme").id)
+    link = re.search(r'href="([^"]+)">deliveries since', viewer.get("/tenants/acme").text)[1]
+    page = viewer.get(html.unescape(link), follow_redirects=True).text
+    tab = re.search(r'href="([^"]+)"[^>]*>Backlog<', page)[1]
+    for each in (page, viewer.get(html.unescape(tab)).text):
+        assert navigation(each)["/dlq"] == {"tenant": ["acme"]}

@@ -125,6 +125,8 @@ def test_search_at_its_scan_limit_links_to_older_events(
         "Invoice.Overdue",
         "503",
         "HTTP 503",
+        "status 503",
+        "Customer 4711",
         "4711/wanted",
         "5xx",
         "4711",
@@ -159,3 +161,9 @@ def test_a_customer_without_an_endpoint_is_found(viewer, records):
     page = log(viewer, "4711")
     assert "the tenant 4711" in page
     assert page.count("Not sent") > log(viewer, "4712").count("Not sent")
+
+
+def test_the_url_of_a_removed_subscription_finds_its_deliveries(viewer, records):
+    (delivery,) = records.deliveries(records.subscription(url="https://gone.test/in").id)
+    records.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
+    assert f"row-{delivery}" in log(viewer, "https://gone.test/in")

@@ -87,10 +87,9 @@ def test_one_click_on_p99_names_the_endpoint_and_the_state(overview):
     expect(overview.locator("#rows tr")).to_have_count(3)
 
 
-@pytest.mark.parametrize("chart", ["#durations", "#retries"])
-def test_one_click_on_a_spike_opens_its_deliveries(overview, chart):
-    step_of_the_three = overview.locator(f"{chart} .hits g", has_text=re.compile(r"of 3\b"))
-    step_of_the_three.locator("a").last.click()
+@pytest.mark.parametrize(("chart", "unit"), [("#durations", " min"), ("#retries", "%")])
+def test_one_click_on_a_spike_opens_its_deliveries(overview, chart, unit):
+    overview.locator(f"{chart} .hits g", has_text=unit).locator("a").first.click()
     expect(overview.locator("#rows tr").first).to_contain_text("200 on attempt 2")
 
 

@@ -7,6 +7,7 @@ import pytest
 from support import page_judge as judge
 from support.browser import choose
 from support.dashboard import portal_link
+from support.factories import stop_time
 from support.ordinary import OLD_ORDER
 from support.transitions import make_failing, roll
 from support.waiting import LIMIT
@@ -132,6 +133,7 @@ def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_cust
         page.goto(path)
     fresh = new_page(at=site)
 
+    stop_time(records.conn, records.value("SELECT fencepost_now() + interval '1 s'"))
     records.dead(sub, 2)
     make_failing(records, sub)
     records.value("SELECT webhook_publish('a.b', '{}', tenant => 'newcomer')")
