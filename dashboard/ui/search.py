@@ -42,6 +42,7 @@ _MAX_WORDS: Final = 4
 _STATUS_PATTERN: Final = re.compile(r"(?:(?:http|status) ?)?([2-5](?:xx|[0-9]{2}))")
 _TENANT_WORD_PATTERN: Final = re.compile(r"^(customer|tenant) ", re.IGNORECASE)
 _TYPE_OR_URL_PATTERN: Final = re.compile(r"[!-~]*[A-Za-z.][!-~]*")
+_ADDRESS_PATTERN: Final = re.compile(r"[./]|localhost")
 _URL_BY_KIND: Final[Mapping[str, Callable[[str], str]]] = {
     "delivery": lambda id_: url_for("deliveries.show", delivery_id=id_),
     "event": lambda id_: url_for("events.show", event_id=id_),
@@ -185,7 +186,7 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
         return meanings
     if event_type := _find_event_type(text):
         meanings.append(Meaning(f"the event type {event_type}", replace(rest, type=(event_type,))))
-    if subs := find_subscriptions_by_url(ctx.conn, text):
+    if _ADDRESS_PATTERN.search(text) and (subs := find_subscriptions_by_url(ctx.conn, text)):
         label = f"the {'subscription' if len(subs) == 1 else f'{len(subs)} subscriptions'}"
         has_token = "/" in text and "***" in mask_url(text)
         where = "at that address, with any token" if has_token else "at that address"

@@ -151,7 +151,7 @@ def _figure_of(
 def _list_places(ctx: OperationContext, figure: Figure, choose: PlaceChoice) -> ChosenPlaces:
     on_each_node = make_node_query_runner(ctx, figure.tenant)
     parts = on_each_node(lambda conn: counted.list_places(conn, figure, choose))
-    places = add_up_places(part.places for part in parts)
+    places = add_up_places([part.places for part in parts])
     return ChosenPlaces(places, sum(part.total for part in parts))
 
 

@@ -101,8 +101,10 @@ class FoundDeliveries(NamedTuple):
     is_whole: bool
 
 
-def add_up_places(parts: Iterable[Iterable[CountedPlace]]) -> list[CountedPlace]:
+def add_up_places(parts: Sequence[list[CountedPlace]]) -> list[CountedPlace]:
     """Add up the places of several nodes. A tenant that moves leaves its statistics behind."""
+    if len(parts) == 1:
+        return parts[0]
     totals = Counter[tuple[UUID, datetime, datetime]]()
     for sub, since, until, total in chain(*parts):
         totals[sub, since, until] += total

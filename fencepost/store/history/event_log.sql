@@ -84,10 +84,17 @@ SELECT i.id, f.*
          FROM webhook_filtered f JOIN webhook_subscriptions s ON s.id = f.subscription_id
         WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(maximum)s) f
 
+-- name: columns_for_reasons
+s.tenant, s.tenant_patterns, s.event_types, s.former_types, s.off_at, s.created_at, s.tenant_since, s.removed_at
+
 -- name: read_no_delivery_reasons
 -- Return why each event has no delivery.
 -- If a matching subscription existed when the event was published,
 -- and the event type was ever private (hidden from some or all tenants), assume that it was private then.
+WITH without_tenant AS MATERIALIZED (
+    -- The coalesce has an index.
+    SELECT {columns_for_reasons} FROM webhook_subscriptions s WHERE coalesce(s.tenant, '*') = '*' AND s.tenant IS NULL
+)
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
             WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type)
@@ -106,9 +113,9 @@ SELECT e.id,
                                  WHERE (f.was -> 'until')::numeric > extract(epoch FROM e.created_at)
                                  ORDER BY f.place LIMIT 1),
                                s.off_at IS NOT NULL) AS was_off
-                 FROM webhook_subscriptions s
-                -- Each side of the OR has an index.
-                WHERE (s.tenant = e.tenant OR coalesce(s.tenant, '*') = '*' AND (s.tenant = '*' OR e.tenant IS NULL))
-                  AND greatest(s.created_at, s.tenant_since) <= e.created_at
+                 FROM (SELECT {columns_for_reasons} FROM webhook_subscriptions s WHERE s.tenant IN (e.tenant, '*')
+                       UNION ALL
+                       SELECT * FROM without_tenant WHERE e.tenant IS NULL) s
+                WHERE greatest(s.created_at, s.tenant_since) <= e.created_at
                   AND coalesce(s.removed_at, 'infinity') > e.created_at
                 LIMIT CASE WHEN e.tenant IS NULL THEN 100 ELSE 1000 END) s) s

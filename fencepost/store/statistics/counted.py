@@ -81,7 +81,8 @@ def _fetch_places(
     conn: Connection[Any], statement: LiteralString, figure: Figure, params: Mapping[str, Any]
 ) -> list[CountedPlace]:
     counters = "0" if figure.retry_causes else _COUNTERS.get(figure.name, "0")
-    query = sql.SQL(statement).format(counters=sql.SQL(counters))
+    count = sql.SQL(_SQL.count_subquery if figure.cells else _SQL.counters_subquery)
+    query = sql.SQL(statement).format(count=count.format(counters=sql.SQL(counters)))
     cells = {
         "first_cells": [each[0] for each in figure.cells],
         "last_cells": [each[-1] for each in figure.cells],

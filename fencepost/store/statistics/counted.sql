@@ -7,7 +7,7 @@
 SELECT r.subscription_id, r.starts_at, r.starts_at + r.minutes * interval '1 minute', c.count
   FROM {period_ranges_join}
  CROSS JOIN LATERAL ({rollups_in_range_subquery}) r
- CROSS JOIN LATERAL ({count_subquery}) c
+ CROSS JOIN LATERAL ({count}) c
  WHERE c.count > 0
 
 -- name: split_by_subscription
@@ -25,8 +25,11 @@ SELECT r.subscription_id, r.since, r.until, c.count
                OFFSET 0) r
          WHERE r.subscription_id <> %(everything)s
          LIMIT %(rollups)s) r
- CROSS JOIN LATERAL ({count_subquery}) c
+ CROSS JOIN LATERAL ({count}) c
  WHERE c.count > 0
+
+-- name: counters_subquery
+SELECT ({counters})::bigint AS count
 
 -- name: count_subquery
 -- What a figure counted in rollup r: some of its counters, and some ranges of its sorted cells.
