@@ -22,8 +22,8 @@ public class Main {
     var listed = new ArrayList<Delivery>();
     String after = null;
     do {
-      var page = deliveries.listDeliveries(null, after, null, null, null, null, null, null, null, null, null, 2, null, null,
-          null, null, null, null, null, null, List.of(UUID.fromString(args[2])), null, null, null, null);
+      var page = deliveries.listDeliveries(null, after, null, null, null, null, null, null, null, null, null, null, 2, null,
+          null, null, null, null, null, null, null, null, List.of(UUID.fromString(args[2])), null, null, null, null);
       listed.addAll(page.getData());
       after = page.getNext();
     } while (after != null);
