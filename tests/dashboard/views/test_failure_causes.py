@@ -115,7 +115,7 @@ def test_a_customer_learns_why_a_delivery_waits(app, records):
     for _ in range(FAILURES_TO_OPEN_INCIDENT):
         fail(records, sub, ErrorClass.TIMEOUT)
     page = customer.get(f"/portal/subscriptions/{sub}").text
-    link = html.unescape(re.search(r'href="([^"]+)">deliveries since the last', page)[1])
+    link = html.unescape(re.search(r'href="([^"]+)">deliveries since it began', page)[1])
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
 
