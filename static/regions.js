@@ -10,12 +10,14 @@
     document.addEventListener(`htmx:${name}`, (event) => {
       const ctx = event.detail.ctx;
       const region = ctx?.sourceElement;
-      if (region?.dataset?.asOf && act(region, ctx.response) === false) event.preventDefault();
+      if (region?.dataset?.asOf && act(region, ctx.response, ctx.request) === false)
+        event.preventDefault();
     });
   }
 
-  on("before:request", (region) => {
-    region.asked = region.getAttribute("hx-get");
+  on("before:request", (region, _, request) => {
+    // A queued request may date from other rows.
+    request.action = region.asked = region.getAttribute("hx-get");
     return !isPaused();
   });
   // Drop responses to requests made before the filter changed.

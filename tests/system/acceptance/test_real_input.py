@@ -194,7 +194,7 @@ def log_in(page: Page, name: str) -> None:
 def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
     """Replay an endpoint's dead letters in the browser, and wait until all are delivered."""
     shown = f"{count:,}"
-    expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {count + BYSTANDERS:,} that")
+    expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {count + BYSTANDERS:,}…")
     choose(page, "Subscription", endpoint.name)
     expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {shown}…")
     assert f"sub={endpoint.id}" in page.url

@@ -85,3 +85,18 @@ def test_oldest_link_jumps_to_the_last_page(site: Site, page: Page) -> None:
     assert not walk(page, "prev")
     assert set(seen) == dead(records, sub.id)
     assert set(newest) <= set(seen)
+
+
+def test_a_queued_refresh_does_not_bring_the_last_page_back(site, page):
+    sub = site.records.subscription("queued refresh")
+    site.records.dead(sub.id, 30)
+    page.goto(f"/dlq?sub={sub.id}&group=none&limit=25")
+    held = []
+    page.route("**/_f/deliveries/rows*", lambda route: held.append(route))
+    for _ in range(2):
+        page.locator("#rows").dispatch_event("retry")
+    assert walk(page, "next")
+    with page.expect_request("**/_f/deliveries/rows*") as queued:
+        held[0].continue_()
+    assert queued.value.url.endswith(page.locator("#rows").get_attribute("hx-get"))
+    page.unroute_all(behavior="ignoreErrors")
