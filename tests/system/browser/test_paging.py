@@ -92,7 +92,11 @@ def test_a_queued_refresh_does_not_bring_the_last_page_back(site, page):
     site.records.dead(sub.id, 30)
     page.goto(f"/dlq?sub={sub.id}&group=none&limit=25")
     held = []
-    page.route("**/_f/deliveries/rows*", lambda route: held.append(route))
+
+    def hold(route):
+        held.append(route)
+
+    page.route("**/_f/deliveries/rows*", hold)
     for _ in range(2):
         page.locator("#rows").dispatch_event("retry")
     assert walk(page, "next")
