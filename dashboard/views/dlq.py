@@ -212,10 +212,11 @@ def _read_outlook_if_few(list_filter: DeliveryFilter) -> ReplayableCountsByHealt
     everything = narrow_to_dead_letters(DeliveryFilter())
     if ops.dead_letters.count_matching_deliveries(ctx, everything) > MAX_ROWS_COUNTED:
         return None
-    grouped, _ = ops.dead_letters.read_groups_and_causes(ctx, list_filter)
+    grouped = ops.dead_letters.group_by_subscription(ctx, list_filter)
+    if grouped.is_cut:
+        return None
     subs = {row.subscription_id for row in grouped.rows}
-    healths = ops.health.read_subscription_health(ctx, subs)
-    return None if grouped.is_cut else _read_outlook(list_filter, grouped, healths)
+    return _read_outlook(list_filter, grouped, ops.health.read_subscription_health(ctx, subs))
 
 
 def _common_template_context(params: Mapping[str, list[str]]) -> dict[str, Any]:

@@ -86,9 +86,11 @@ def poll_trail(
 ) -> TrailPollResult:
     """Return the changes since the previous poll. The first poll (None) reports none."""
     fetch = partial(_fetch_trail_changes, conn, by_tenant=by_tenant, sessions=sessions)
-    changes = since and fetch(since.upto, since.pending)
+    if since is None:
+        return fetch(_MAX_XID, [])
+    changes = fetch(since.upto, since.pending)
     # Transaction ids go backwards if a dump is restored into another cluster. Then start over.
-    if not (since and changes) or changes.upto < since.upto:
+    if changes.upto < since.upto:
         return fetch(_MAX_XID, [])
     return changes
 
