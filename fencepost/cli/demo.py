@@ -69,11 +69,7 @@ def demo_command(seconds: float | None) -> None:
         ) as services:
             if services is None:
                 return
-            issue_and_print_credentials(
-                services,
-                token_name="demo",  # noqa: S106 - a name
-                landing_path="/overview?from=-1d",
-            )
+            issue_and_print_credentials(services, token_name="demo")  # noqa: S106 - a name
             _print_portal_links(services)
             _start_example_shop(services, environ, port)
             state = "is down; repair" if receivers.is_down else "is up; break"

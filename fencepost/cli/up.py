@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
 
 import click
 from psycopg import Connection
@@ -212,13 +211,8 @@ def _print_how_to_log_in(services: RunningServices) -> None:
     )
 
 
-def issue_and_print_credentials(
-    services: RunningServices, *, token_name: str, landing_path: str = ""
-) -> None:
-    """Print the dashboard's URL, a login link and an API token, revoking the last run's token.
-
-    The link leads to the page ``landing_path``, if given.
-    """
+def issue_and_print_credentials(services: RunningServices, *, token_name: str) -> None:
+    """Print the dashboard's URL, a login link and an API token, revoking the last run's token."""
     database_line = ""
     if services.settings.is_embedded:
         with EmbeddedServer(services.settings.home, listens=True) as server:
@@ -236,12 +230,11 @@ def issue_and_print_credentials(
         return
     link, token = access
     life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
-    query = f"?next={quote(landing_path)}" if landing_path else ""
     link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
     # Print the credentials in one write, so that no log line appears between them.
     click.echo(
         f"\nDashboard  {url}\n"
-        f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
+        f"Log in     {url}/login/{link}  (once, within {life})\n"
         f"New link   {format_shell_command(link_command)}\n"
         f"API token  {token}  (for a day, or until the next start){database_line}"
     )
