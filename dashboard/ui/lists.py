@@ -355,15 +355,17 @@ class FilterMatchCount:
         return text if self.is_whole else f"{text}+"
 
 
-def count_matching_deliveries(scope: DeliveryFilter) -> FilterMatchCount:
-    """Count the deliveries of all nodes that match a filter."""
+def count_matching_deliveries(
+    scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
+) -> FilterMatchCount:
+    """Count the deliveries of all nodes that match a filter. The count stops at ``cap + 1``."""
     counts = fleet.run_on_each_node(
-        lambda: count_within_scan_limit(current_request_connection(), scope, MAX_ROWS_COUNTED),
+        lambda: count_within_scan_limit(current_request_connection(), scope, cap),
         ops.deliveries.nodes_for_list_filter(ctx, scope),
     )
-    matches = merge_capped_counts(counts, MAX_ROWS_COUNTED)
+    matches = merge_capped_counts(counts, cap)
     if fleet.sorted_omitted_node_names():
-        return FilterMatchCount(matches.count, matches.count > MAX_ROWS_COUNTED)
+        return FilterMatchCount(matches.count, matches.count > cap)
     estimate = _estimate_match_count(scope) if matches.count > MAX_ROWS_COUNTED else None
     return FilterMatchCount(matches.count, matches.is_whole, estimate)
 

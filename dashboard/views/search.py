@@ -32,6 +32,9 @@ def index() -> BaseResponse:
     if len(hits) == 1 and not (results.types or is_partial):
         (hit,) = hits
         is_by_key = hit.kind == "event" and hit.id[:8] not in text.lower()
-        if not (is_by_key or hit.kind == "tenant" or list_meanings(DeliveryFilter(q=q))):
+        may_be_filter = hit.kind == "tenant" or (
+            hit.id != text and list_meanings(DeliveryFilter(q=q))
+        )
+        if not (is_by_key or may_be_filter):
             return redirect(url_of(hit), 303)
     return redirect(url_for("deliveries.index", q=q, start=start), 303)

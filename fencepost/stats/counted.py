@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from heapq import nlargest
 from itertools import chain
 from operator import attrgetter
@@ -19,6 +19,7 @@ from fencepost.stats.figures import (
     CELLS_OF_DEATHS_WITHOUT_FAILURE,
     DURATION_KINDS_IN_SEGMENT,
     HOUR,
+    MINUTE,
     RETRY_CAUSES,
     DeliveryMetrics,
     TimeWindow,
@@ -75,13 +76,13 @@ class CountedPlace(NamedTuple):
 
     subscription_id: UUID
     since: datetime
-    until: datetime
+    minutes: int
     total: int
 
     @property
-    def length(self) -> timedelta:
-        """The period's length, whatever the clocks did in it."""
-        return self.until.astimezone(UTC) - self.since.astimezone(UTC)
+    def until(self) -> datetime:
+        """The period's end, whatever the clocks did in it."""
+        return self.since.astimezone(UTC) + self.minutes * MINUTE
 
 
 PlaceChoice: TypeAlias = Callable[[Sequence[CountedPlace]], Iterable[CountedPlace]]
@@ -105,9 +106,9 @@ def add_up_places(parts: Sequence[list[CountedPlace]]) -> list[CountedPlace]:
     """Add up the places of several nodes. A tenant that moves leaves its statistics behind."""
     if len(parts) == 1:
         return parts[0]
-    totals = Counter[tuple[UUID, datetime, datetime]]()
-    for sub, since, until, total in chain(*parts):
-        totals[sub, since, until] += total
+    totals = Counter[tuple[UUID, datetime, int]]()
+    for sub, since, minutes, total in chain(*parts):
+        totals[sub, since, minutes] += total
     return [CountedPlace(*place, total) for place, total in totals.items()]
 
 
@@ -127,4 +128,5 @@ def take_latest(places: Iterable[CountedPlace], limit: int) -> Iterator[CountedP
 
 def take_worst(places: Iterable[CountedPlace], limit: int) -> list[CountedPlace]:
     """Return the periods of a day or more that have counted most."""
-    return nlargest(limit, (each for each in places if each.length > HOUR), attrgetter("total"))
+    hour = HOUR // MINUTE
+    return nlargest(limit, (each for each in places if each.minutes > hour), attrgetter("total"))

@@ -21,7 +21,12 @@ from fencepost.stats.counted import (
 )
 from fencepost.stats.figures import MINUTE, ROLLUP_PERIOD_LENGTHS
 from fencepost.store import lists
-from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
+from fencepost.store.queries import (
+    encode_bigint_array,
+    encode_timestamp_array,
+    encode_uuid_array,
+    load_named_statements,
+)
 from fencepost.store.statistics.figures import read_rollup_ids_for_scope, rollup_window_sql_params
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
@@ -52,8 +57,9 @@ def list_places(conn: Connection[Any], figure: Figure, choose: PlaceChoice) -> C
     places = _fetch_places(conn, _SQL.list_places, figure, params)
     total = sum_places(places)
     for length, part in pairwise(reversed(ROLLUP_PERIOD_LENGTHS)):
-        starts = {each.since.astimezone(UTC) for each in choose(places) if each.length == length}
-        places = [each for each in places if each.length < length]
+        minutes = length // MINUTE
+        starts = {each.since.astimezone(UTC) for each in choose(places) if each.minutes == minutes}
+        places = [each for each in places if each.minutes < minutes]
         if starts:
             parts = {
                 "minutes": [part // MINUTE] * len(starts),
@@ -70,7 +76,7 @@ def split_by_subscription(
     """Return each subscription's part of these places, or of as many as can be read quickly."""
     params = {
         "since": encode_timestamp_array(each.since for each in places),
-        "until": encode_timestamp_array(each.until for each in places),
+        "minutes": encode_bigint_array([each.minutes for each in places]),
         "everything": ALL_SUBSCRIPTIONS_ID,
         "rollups": MAX_ROLLUPS_SEARCHED,
     }

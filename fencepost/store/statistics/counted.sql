@@ -4,7 +4,7 @@
 -- and how many deliveries to expect in each.
 
 -- name: list_places
-SELECT r.subscription_id, r.starts_at, r.starts_at + r.minutes * interval '1 minute', c.count
+SELECT r.subscription_id, r.starts_at, r.minutes, c.count
   FROM {period_ranges_join}
  CROSS JOIN LATERAL ({rollups_in_range_subquery}) r
  CROSS JOIN LATERAL ({count}) c
@@ -12,16 +12,14 @@ SELECT r.subscription_id, r.starts_at, r.starts_at + r.minutes * interval '1 min
 
 -- name: split_by_subscription
 -- The rows keep the order of the periods, so the limit on what is read cuts off the last periods.
-SELECT r.subscription_id, r.since, r.until, c.count
-  FROM (SELECT r.*, p.since, p.until
-          FROM unnest(%(since)s::timestamptz[], %(until)s::timestamptz[]) AS p(since, until)
+SELECT r.subscription_id, r.since, r.minutes, c.count
+  FROM (SELECT r.*, p.since
+          FROM unnest(%(since)s::timestamptz[], %(minutes)s::bigint[]) AS p(since, minutes)
          CROSS JOIN LATERAL (
-               SELECT * FROM webhook_rollups r
-                WHERE r.minutes = 1 AND r.starts_at = p.since AND p.until = p.since + interval '1 minute'
+               SELECT * FROM webhook_rollups r WHERE p.minutes = 1 AND r.minutes = 1 AND r.starts_at = p.since
                UNION ALL
                SELECT * FROM webhook_rollups r
-                WHERE r.minutes = 60 AND date_bin('1 hour', r.starts_at, 'epoch') = p.since
-                  AND p.until = p.since + interval '1 hour'
+                WHERE p.minutes = 60 AND r.minutes = 60 AND date_bin('1 hour', r.starts_at, 'epoch') = p.since
                OFFSET 0) r
          WHERE r.subscription_id <> %(everything)s
          LIMIT %(rollups)s) r
