@@ -89,10 +89,15 @@ def check_event_type(event_type: str) -> None:
             "an event type must be words of letters, digits, _, - and : with dots or slashes"
             f" between, at most {MAX_EVENT_TYPE_LENGTH} characters",
         )
-    if event_type.startswith(_RESERVED_EVENT_TYPE_PREFIX):
+    if is_own_type(event_type):
         raise InvalidInputError(
             "event_type", f"event types under {_RESERVED_EVENT_TYPE_PREFIX} are reserved"
         )
+
+
+def is_own_type(event_type: str) -> bool:
+    """Return whether a type or a pattern is one of Fencepost's own: an alert, notice or test."""
+    return event_type.startswith(_RESERVED_EVENT_TYPE_PREFIX)
 
 
 def is_test_event(event_type: str) -> bool:

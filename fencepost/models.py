@@ -27,6 +27,9 @@ CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 DEFAULT_RETENTION: Final = timedelta(days=30)
 """How long finished deliveries are kept, unless a setting says otherwise."""
 
+UNEXPLAINED_PAUSE_REASON: Final = "paused by an operator"
+"""A tenant's default reason. Tenants' views give it in place of one that was not meant for them."""
+
 MAX_TENANT_CONTACTS: Final = 10
 MAX_TENANT_FEATURES: Final = 100
 
@@ -233,6 +236,11 @@ class Tenant:
     features: Sequence[str] = field(default=(), hash=False)
     # The sources that may still have rows of a removed tenant.
     awaited_sources: Sequence[str] = field(default=(), hash=False)
+
+    @property
+    def pause_explanation(self) -> str | None:
+        """The reason for its pause, if somebody gave one that the reader may see."""
+        return None if self.paused_reason == UNEXPLAINED_PAUSE_REASON else self.paused_reason
 
     @property
     def state(self) -> Literal["active", "paused", "removing", "removed"]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -39,10 +39,11 @@ from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import check_custom_headers
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.signing import SIGNATURE_SCHEMES, SignatureFormat
-from fencepost.subscriptions.urls import check_url
+from fencepost.subscriptions.urls import check_url, explain_ban_by_settings
 
 log = logging.getLogger(__name__)
 
@@ -199,7 +200,7 @@ class DeliveryPreparer:
         self._tenant_rules = self._rules.with_customer_safe_errors()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
-        self._key_backoff = KeyOrProxyOutageBackoff(clock)
+        self._backoff = KeyOrProxyOutageBackoff(clock)
         self._decrypted_endpoints: dict[UUID, DecryptedEndpoint] = {}
         # The release reasons already logged. The set stays small: one entry for each missing
         # encryption key or unknown signature scheme.
@@ -412,7 +413,7 @@ class DeliveryPreparer:
                 claimed,
                 KEY_UNAVAILABLE_REASON,
                 message,
-                self._key_backoff.delay_after_failure(message),
+                self._backoff.delay_after_failure(message),
             )
         return unsendable_settlement(claimed, ErrorClass.PAYLOAD_UNDECRYPTABLE, message)
 
@@ -466,14 +467,31 @@ class DeliveryPreparer:
         except (KeyUnavailableError, UndecryptableError) as error:
             return self._settlement_for_decryption_error(claimed, error)
         except InvalidInputError as error:
-            kind = ErrorClass.INVALID_URL if error.field == "url" else ErrorClass.INVALID_HEADER
-            return unsendable_settlement(claimed, kind, str(error))
+            return self._settlement_for_invalid_endpoint(claimed, sealed, error)
+
+    def _settlement_for_invalid_endpoint(
+        self, claimed: ClaimedDelivery, sealed: SealedEndpoint, error: InvalidInputError
+    ) -> LeaseOutcome:
+        """What only this worker's settings forbid is released, except a test, which has to end."""
+        if error.field != "url":
+            return unsendable_settlement(claimed, ErrorClass.INVALID_HEADER, str(error))
+        url = unseal_url(self._endpoint_keyring, sealed.id, sealed.endpoint_sealed)
+        # Tenants never see the message of a release, so it may name the setting.
+        ban = explain_ban_by_settings(url, self._rules_of(sealed))
+        if claimed.is_test or not ban:
+            return unsendable_settlement(claimed, ErrorClass.INVALID_URL, str(error))
+        delay = self._backoff.delay_after_failure("url_forbidden")
+        release = settlement_for_release(claimed, "url_forbidden", ban, delay)
+        return replace(release, error=ErrorClass.INVALID_URL)
+
+    def _rules_of(self, sealed: SealedEndpoint) -> EndpointEgressRules:
+        return self._tenant_rules if sealed.has_tenant else self._rules
 
     def _decrypt_endpoint(self, sealed: SealedEndpoint) -> DecryptedEndpoint:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring = self._endpoint_keyring
         url = unseal_url(ring, sealed.id, sealed.endpoint_sealed)
-        check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
+        check_url(url, self._rules_of(sealed))
         OPTIONS_BY_NAME["http_method"].validate_or_default_if_none(sealed.http_method)
         templates.check_templates(sealed.header_templates)
         headers: dict[str, str] = {}
@@ -499,7 +517,7 @@ class DeliveryPreparer:
 
 
 class KeyOrProxyOutageBackoff:
-    """Backoff for a missing key or a failing proxy: a quarter of the time that it has lasted.
+    """Backoff for a missing key or setting, or a failing proxy: a quarter of the time so far.
 
     Each retry adds three trail rows, and a missing key blocks everything it encrypted. Retrying a
     million deliveries every 30 seconds would fill the disk.

@@ -34,6 +34,7 @@ from fencepost.store.sending.leases import AttemptStartResult, SealedEndpoint
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.store.sending.workers import EndpointSlowdownCause
 from fencepost.subscriptions import chat, templates
+from fencepost.subscriptions.options import follows_endpoint_health
 from fencepost.subscriptions.request import build_request_headers
 from fencepost.traces import extract_trace_id
 from fencepost.worker import hooks
@@ -273,7 +274,7 @@ class DeliverySender:
     def _rest_if_asked(self, prepared: PreparedDelivery, failure: LeaseOutcome) -> None:
         """Begin a rest in this worker. The others read it from the incident."""
         is_limited = failure.status == HTTPStatus.TOO_MANY_REQUESTS
-        if is_limited and prepared.endpoint.sealed.retry_preset == "three-days":
+        if is_limited and follows_endpoint_health(prepared.endpoint.sealed.retry_preset):
             seconds = cast("int", failure.detail.get("retry_after_ms", 0)) / 1000
             self._pause_claims(prepared, min(seconds, PROBE_INTERVAL.total_seconds()))
 

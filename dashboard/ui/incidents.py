@@ -13,14 +13,19 @@ from werkzeug.datastructures import MultiDict
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.filters import filter_to_query_params, pick_single_params
+from fencepost.dashboard.ui.filters import (
+    filter_to_query_params,
+    narrow_to_dead_letters,
+    pick_single_params,
+)
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.revealing import read_response_excerpt
+from fencepost.dashboard.ui.scope import NOTHING_PICKED
 from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
-from fencepost.deliveries.reasons import reason_for_code
-from fencepost.deliveries.states import WAITING
+from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, Whose, reason_for_code
+from fencepost.deliveries.states import WAITING, State
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
@@ -148,9 +153,9 @@ def account_figures(report: IncidentReport) -> list[AccountFigure]:
     """Return the total of an incident's account, and the count of each place that matters."""
     account = report.account
     touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
-    # No single list has both deliveries and the events that passed the endpoint by.
+    # No list has the events that passed the endpoint by too, or leaves out only older dead letters.
     everything = DeliveryFilter(incident=report.incident.id)
-    url = None if account.passed_by else delivery_list_url(everything)
+    url = None if account.passed_by or account.older else delivery_list_url(everything)
     figures = [AccountFigure("touched", "Events affected", touched, url)]
     for place in _LABEL_BY_PLACE:
         count = account.count_in(place)
@@ -180,13 +185,27 @@ def _place_url(report: IncidentReport, place: Place) -> str:
         }
         if is_portal_request():
             return url_for("events.index", passed_by=sub.id, **period)
-        return url_for("deliveries.index", sub=sub.id, unsent=1, **period)
+        return url_for("deliveries.index", sub=sub.id, unsent=1, picked=NOTHING_PICKED, **period)
     return delivery_list_url(place_filter(report, place))
 
 
 def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
     """Return the filter that lists the deliveries in one place of an incident's account."""
-    account = report.account
+    scope = _place_filter_with_older(report, place)
+    can_narrow = place is Place.DEAD or not is_portal_request()  # its "failed" is never cancelled
+    if can_narrow and any(each.count_in(place) for each in report.account.older):
+        return replace(scope, state=(State.DLQ,), since=report.incident.began_at)
+    return scope
+
+
+def older_url(report: IncidentReport) -> str:
+    """Return the URL that lists the dead letters from before an incident."""
+    sub, began_at = report.subscription.id, report.incident.began_at
+    return delivery_list_url(narrow_to_dead_letters(DeliveryFilter(sub=(sub,), until=began_at)))
+
+
+def _place_filter_with_older(report: IncidentReport, place: Place) -> DeliveryFilter:
+    account = report.account.with_older
     # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
     if place in {Place.WAITING, Place.PAUSED, Place.DEAD} and account.count_in(place):
         return DeliveryFilter(sub=(report.subscription.id,), account=place)
@@ -199,6 +218,8 @@ def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
 def delivery_list_url(scope: DeliveryFilter) -> str:
     """Return the URL that lists a filter's deliveries."""
     params: dict[str, Any] = filter_to_query_params(scope)
+    if (scope.since or scope.until) and not is_portal_request():
+        params["picked"] = NOTHING_PICKED
     return url_for("deliveries.index", **params)
 
 
@@ -246,6 +267,8 @@ def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:
     send = None
     if account.has_sendable and not report.is_replaying:
         send = f"Replay {report.count_in_words(account.sendable)}"
+    elif account.with_older.has_sendable and not report.is_replaying:
+        send = "Replay"
     if incident.is_open and not (report.is_endpoint_answering or incident.is_excused):
         needs_click = (account.dead or account.to_fetch) if report.is_down else account.has_sendable
         follow_up = " Then replay what is missing." if needs_click else ""
@@ -271,7 +294,7 @@ def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
 
 def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextStepAdvice | None:
     account = report.account
-    if send and (account.dead or account.to_fetch or not account.missing):
+    if send and account.has_sendable and (account.dead or account.to_fetch or not account.missing):
         what = (
             "What has failed is not sent again" if account.dead else "What passed it by is not sent"
         )
@@ -288,6 +311,10 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
     if account.to_close:
         advice = "What was erased cannot be sent. Discard it to close the incident."
         return NextStepAdvice(advice, "warn")
+    if account.older_until:
+        return NextStepAdvice(
+            "Replay or discard what is older to settle the incident.", "warn", send
+        )
     if report.is_endpoint_answering:
         seconds = RECOVERED_AFTER_NO_FAILURE_FOR.seconds
         return NextStepAdvice(f"The incident ends after {seconds} s without a failure.", "busy")
@@ -297,9 +324,11 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
 def label_discard_button(report: IncidentReport) -> str | None:
     """Return the label of the button that gives up on what is stranded, if anything is."""
     account = report.account
-    if report.subscription.off_at or not (account.stranded or account.may_have_more_to_fetch):
+    if report.subscription.off_at:
         return None
-    return f"Discard {account.in_words(account.stranded)}"
+    if account.stranded or account.may_have_more_to_fetch:
+        return f"Discard {account.in_words(account.stranded)}"
+    return "Discard" if account.older_until else None
 
 
 def _suggest_endpoint_fix(report: IncidentReport) -> str:
@@ -307,10 +336,13 @@ def _suggest_endpoint_fix(report: IncidentReport) -> str:
     failure = report.last_failure
     if is_portal_request():
         return customer_wording.suggest_fix_for_failure(
-            incident.status, incident.cause, failure and failure.message
+            incident.status, incident.cause, failure and failure.message, whose=incident.whose
         )
     reason = reason_for_code(incident.cause)
-    return f"{capitalize_first(reason.detail)}: {reason.advice_for_operator}."
+    is_alone = incident.whose in {Whose.THEIRS, Whose.UNKNOWN}
+    advice = f": {reason.advice_for_operator}" if is_alone else ""
+    sentences = (capitalize_first(reason.detail) + advice, DOUBT_BY_WHOSE.get(incident.whose))
+    return " ".join(f"{each}." for each in sentences if each)
 
 
 @dataclass(frozen=True, slots=True)

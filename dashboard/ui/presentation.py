@@ -12,7 +12,7 @@ from flask import g
 
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import zones
-from fencepost.deliveries import customer_wording
+from fencepost.deliveries import customer_wording, reasons
 from fencepost.deliveries.explanation import (
     DEFERRAL_LABELS,
     FENCED_OUT_LABEL,
@@ -54,6 +54,7 @@ format_duration_ms: Final = format_duration
 viewer_time_zone: Final = zones.request_time_zone
 describe_attempt_outcome: Final = customer_wording.describe_attempt_outcome
 DOWN_NOTE: Final = diagnosis.DOWN_NOTE
+DOUBT_BY_WHOSE: Final = reasons.DOUBT_BY_WHOSE
 describe_trail_row_with_error: Final = customer_wording.describe_trail_row_with_error
 fixable_wait_reason_texts: Final = customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON
 filter_or_transform_errors: Final = customer_wording.FILTER_OR_TRANSFORM_ERRORS

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -23,6 +24,7 @@ from fencepost.dashboard.ui.exchange import (
     response_decoding_hints,
 )
 from fencepost.deliveries import customer_wording
+from fencepost.deliveries.reasons import Whose
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
@@ -90,19 +92,21 @@ class LastSubscriptionFailure:
     hint: str = ""  # how the receiver's owner can fix the failure
 
 
-def read_last_subscription_failure(sub: UUID) -> LastSubscriptionFailure | None:
+def read_last_subscription_failure(sub: UUID, whose: Whose) -> LastSubscriptionFailure | None:
     """Return the last failure among a subscription's undelivered deliveries, if any."""
-    failures = filter(None, fleet.run_on_each_node(lambda: _read_last_failure_on_node(sub)))
+    read = partial(_read_last_failure_on_node, sub, whose)
+    failures = filter(None, fleet.run_on_each_node(read))
     return max(failures, key=lambda failure: failure.at, default=None)
 
 
-def _read_last_failure_on_node(sub: UUID) -> LastSubscriptionFailure | None:
+def _read_last_failure_on_node(sub: UUID, whose: Whose) -> LastSubscriptionFailure | None:
     failure = read_last_failures(current_request_connection(), [sub]).get(sub)
     if failure is None:
         return None
     attempt, message = _read_failure_message(failure.delivery_id, failure.attempt)
-    hint = _suggest_fix_for_failure(
-        failure.delivery_id, failure.attempt, failure.status, failure.error, message
+    location = _read_redirect_target(failure.delivery_id, failure.attempt, failure.error)
+    hint = customer_wording.suggest_fix_for_failure(
+        failure.status, failure.error, message, location, whose=whose
     )
     if is_portal_request():
         message = _describe_attempt_for_customer(failure.status, failure.error, message)
@@ -127,21 +131,17 @@ def read_failure_hint(delivery: Delivery) -> str:
     id_ = delivery.id
     attempt = delivery.attempt_count
     _, message = _read_failure_message(id_, attempt)
-    return _suggest_fix_for_failure(
-        id_, attempt, delivery.last_status, delivery.last_error, message
+    location = _read_redirect_target(id_, attempt, delivery.last_error)
+    return customer_wording.suggest_fix_for_failure(
+        delivery.last_status, delivery.last_error, message, location
     )
 
 
-def _suggest_fix_for_failure(
-    id_: UUID, attempt: int, status: int | None, error: str | None, message: str | None
-) -> str:
-    """Return advice on a failure. It names a redirect's target only if the user may see that."""
+def _read_redirect_target(id_: UUID, attempt: int, error: str | None) -> str | None:
+    """Return where an attempt was redirected to, if the user may see that."""
     response = read_response_if_permitted(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     headers = response.headers if response else ()
-    targets = (value for name, value in headers if name.lower() == "location")
-    return customer_wording.suggest_fix_for_failure(
-        status, error, message, next(map(mask_url, targets), None)
-    )
+    return next((mask_url(value) for name, value in headers if name.lower() == "location"), None)
 
 
 def _read_failure_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:

@@ -19,7 +19,7 @@ _DETAIL_PAGES: Final = frozenset(
 """They show one thing, and pass the scope on."""
 _BLUEPRINTS: Final = frozenset({"overview", "incidents", "deliveries", "dlq"})
 _PARAMS: Final = ("tenant", "sub", "from", "to")
-_NOTHING_PICKED: Final = "none"
+NOTHING_PICKED: Final = "none"
 _CURSORS: Final = ("after", "before")
 
 
@@ -41,7 +41,7 @@ def read_scope() -> dict[str, Any]:
     if "scope" not in g:
         given = {name: request.args.getlist(name) for name in _PARAMS if keeps_scope()}
         if given and (request.args.get("counted") or "picked" in request.args):
-            picked = [each for each in request.args.getlist("picked") if each != _NOTHING_PICKED]
+            picked = [each for each in request.args.getlist("picked") if each != NOTHING_PICKED]
             given |= {"from": picked[:1], "to": picked[1:]}
         g.scope = {name: each[0] for name, each in given.items() if len(each) == 1 and each[0]}
     return dict(g.scope)
@@ -59,13 +59,14 @@ def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
         if "from" in scope:
             values["picked"] = [scope["from"], scope.get("to")]
         elif not values.get("counted"):
-            values["picked"] = _NOTHING_PICKED
+            values["picked"] = NOTHING_PICKED
 
 
 def _chooses_period(values: dict[str, Any]) -> bool:
     """Return whether a link has the period of a figure or an outage, or keeps such a period."""
     is_kept = "picked" in request.args and values.get("from") == request.args.getlist("from")
-    return bool(values.get("counted")) or is_kept or values.get("from") == SINCE_LAST_SUCCESS_CHOICE
+    is_of_outage = values.get("from") == SINCE_LAST_SUCCESS_CHOICE or "picked" in values
+    return bool(values.get("counted")) or is_kept or is_of_outage
 
 
 def url_without_scope() -> str:

@@ -18,7 +18,7 @@ from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.pagination import KeysetPosition, Page
-from fencepost.events import TENANT_WILDCARD
+from fencepost.events import TENANT_WILDCARD, is_own_type
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.configuration.subscriptions import get_subscription
@@ -190,7 +190,7 @@ def explain_why_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
         EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
     }
     is_unchosen = routing in {EventRoutingStatus.NO_ENDPOINT, EventRoutingStatus.NOT_SUBSCRIBED}
-    if is_unchosen and event.event_type.startswith("fencepost."):
+    if is_unchosen and is_own_type(event.event_type):
         return "Fencepost's own event, which no subscription had chosen"
     if routing is EventRoutingStatus.NO_ENDPOINT and not event.tenant:
         return "It names no tenant, and no subscription took such events"

@@ -28,10 +28,11 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData, rows_per_page
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
+from fencepost.deliveries.filters import parse_non_negative_int
 from fencepost.deliveries.pagination import Page
 from fencepost.health.incidents import Incident
 from fencepost.health.story import incident_headline
-from fencepost.operations.accounts import MoreThanShownError, count_lacks, read_breakdown
+from fencepost.operations.accounts import MoreThanShownError, Shown, count_lacks, read_breakdown
 from fencepost.store.rows import read_database_time
 
 blueprint = Blueprint("incidents", __name__)
@@ -139,10 +140,12 @@ def region(incident_id: str) -> Response:
 def send_missing_events(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = parse_path_id(incident_id, "incident")
-    shown = read_shown()
+    shown, with_older = _read_choice()
     to_resume = "resumes" in request.form if shown else None
     try:
-        ops.incidents.send_missing_events(ctx, id_, shown, to_resume=to_resume)
+        ops.incidents.send_missing_events(
+            ctx, id_, shown, to_resume=to_resume, with_older=with_older
+        )
     except MoreThanShownError:
         return _render_question(id_, "send", is_asked_again=True)
     return redirect_after_post(url_for(".show", incident_id=id_))
@@ -156,11 +159,21 @@ def discard_missing_events(incident_id: str) -> BaseResponse:
     id_ = parse_path_id(incident_id, "incident")
     if request.method != "POST":
         return _render_question(id_, "discard", is_asked_again=False)
+    shown, with_older = _read_choice()
     try:
-        ops.incidents.discard_missing_events(ctx, id_, read_shown())
+        ops.incidents.discard_missing_events(ctx, id_, shown, with_older=with_older)
     except MoreThanShownError:
         return _render_question(id_, "discard", is_asked_again=True)
     return redirect_after_post(url_for(".show", incident_id=id_))
+
+
+def _read_choice() -> tuple[Shown | None, bool]:
+    """Return what a form had shown, and whether it takes older dead letters. A bare POST does."""
+    shown = read_shown()
+    older = parse_non_negative_int("older", request.form.get("older") or None)
+    if shown and older:
+        return shown._replace(number=shown.number + older), True
+    return shown, shown is None
 
 
 def _render_question(id_: UUID, verb: str, *, is_asked_again: bool) -> Response:
@@ -187,6 +200,7 @@ def _read_incident_context(incident_id: str) -> dict[str, Any]:
         "subscription": report.subscription,
         "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
         "counts": incidents.account_figures(report),
+        "older_url": incidents.older_url(report),
         "step": incidents.suggest_next_step(report),
         "whole_url": endpoint_url_if_admin(report.subscription.id),
         "waiting": incidents.waiting_filter(report),

@@ -33,6 +33,7 @@ from fencepost.dashboard.ui.names import (
     parse_path_id,
     read_enum_query_param,
 )
+from fencepost.dashboard.ui.pauses import describe_stop
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
 from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.replay_choice import ANY_TIME
@@ -47,7 +48,8 @@ from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.ui.scope import read_scope
 from fencepost.dashboard.views.subscriptions import blueprint, fill_in_missing_health
 from fencepost.deliveries import customer_wording
-from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.reasons import Whose
 from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
@@ -250,12 +252,13 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "backlog_in_words": backlog_in_words,
         "whole_url": whole_url,
         "url_warnings": url_warnings(whole_url),
-        "paused_by": _find_pausing_actor(health) if subscription.state == "paused" else None,
-        "knows_pauser": not ctx.fleet or ctx.fleet.owner.name not in ctx.unreachable_node_names,
+        "stop_text": describe_stop(subscription, health.paused_at),
         "away": find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,
-        "failure": read_last_subscription_failure(id_),
+        "failure": read_last_subscription_failure(
+            id_, diagnosis.whose if diagnosis else Whose.THEIRS
+        ),
         "last_error": next((each.error for each in failures().values()), None),
         "failing_types": find_failing_types(types()),
         "standing": current_backlog,
@@ -351,15 +354,6 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
         if row.state == Fact.RELEASED and reason in customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON:
             return DeliveryWaitReason(waiting.id, reason, row.error_message)
     return None
-
-
-def _find_pausing_actor(health: endpoints.SubscriptionHealth) -> str | None:
-    """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
-    pauses = AuditLogFilter(
-        action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
-    )
-    entries = ops.audit.list_audit_entries(ctx, pauses, limit=1).rows
-    return entries[0].row.actor if entries else None
 
 
 @dataclass(frozen=True, slots=True)

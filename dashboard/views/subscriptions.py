@@ -121,7 +121,7 @@ def _portal_list_context() -> dict[str, Any]:
             for row in page.rows
         ],
         "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
-        "paused_reason": is_paused and get_tenant(ctx.conn, g.actor.tenant).paused_reason,
+        "paused_reason": is_paused and get_tenant(ctx.conn, g.actor.tenant).pause_explanation,
         "why_full": ops.subscriptions.message_if_at_endpoint_limit(ctx),
     }
 

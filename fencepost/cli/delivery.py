@@ -30,11 +30,17 @@ from fencepost.cli.terminal import (
     tenant_option,
 )
 from fencepost.deliveries.explanation import format_trail
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
-from fencepost.store.history.deliveries import MAX_SEARCH_HITS, get_delivery, list_event_deliveries
+from fencepost.store.history.deliveries import (
+    MAX_SEARCH_HITS,
+    SearchHit,
+    get_delivery,
+    list_event_deliveries,
+)
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.text import format_count_with_noun, format_duration
 
@@ -60,6 +66,7 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         tenants = [] if tenant is None else [check_tenant_id(tenant)]
         choose_nodes_to_query(db, tenants, all_nodes=all_nodes)
         hits = ops.deliveries.search_all_nodes(db, text, tenant=tenant).hits
+        outcomes = [] if as_json else [_describe_outcome(db, hit) for hit in hits]
         explanation = None if hits else ops.sources.explain_refused_event(db, text)
         if explanation:
             print_to_stderr(explanation)
@@ -74,10 +81,32 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
 
         print_json({"data": [json_from_attributes(shapes.Found, hit) for hit in hits]})
         return
-    rows = [(hit.kind, hit.id, hit.label, hit.at) for hit in hits]
+    rows = [
+        (hit.kind, hit.id, hit.label, hit.at, outcome)
+        for hit, outcome in zip(hits, outcomes, strict=True)
+    ]
     print_table_with_tenant_column(
-        ("kind", "id", "label", "created"), rows, [hit.tenant for hit in hits]
+        ("kind", "id", "label", "created", "outcome"), rows, [hit.tenant for hit in hits]
     )
+
+
+def _describe_outcome(db: Session, hit: SearchHit) -> str | None:
+    """Count the deliveries of a hit by their state and last answer."""
+    if hit.kind == "delivery":
+        scope = DeliveryFilter(id=(UUID(hit.id),))
+        deliveries = ops.deliveries.list_delivery_page(db, scope, limit=1).rows
+    elif hit.kind == "event":
+        of_nodes = db.run_on_each_node(lambda conn: list_event_deliveries(conn, UUID(hit.id)))
+        deliveries = [each for of_node in of_nodes for each in of_node]
+    else:
+        return None
+    counts = Counter(
+        f"{'DISCARDED' if each.is_discarded else each.current_state}"
+        f" {each.last_status or each.last_error or ''}".rstrip()
+        for each in deliveries
+    )
+    parts = [text if len(deliveries) == 1 else f"{count} {text}" for text, count in counts.items()]
+    return ", ".join(parts) or "no delivery"
 
 
 @click.group("delivery", cls=GroupWithExamples)

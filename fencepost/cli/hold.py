@@ -99,7 +99,8 @@ def release(*, hold_id: UUID | None, force: bool, as_json: bool) -> None:
     elif hold.released_at:
         click.echo("This hold was already released.")
     else:
-        click.echo(f"Released {hold.subject}: {waiting} can go.")
+        released_text = f"Released {hold.subject}: {waiting.freed} can go."
+        click.echo(f"{released_text} {waiting.paused_in_words}".rstrip())
     for other in others:
         print_to_stderr(f"Sending of {other.subject} is still on hold: {other.id}")
 

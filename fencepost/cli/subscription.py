@@ -57,7 +57,7 @@ from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPL
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import edit_warnings
-from fencepost.subscriptions.options import SubscriptionOptions
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.subscriptions.urls import url_warnings
 from fencepost.text import format_count_with_noun, format_timestamp
@@ -202,7 +202,8 @@ def edit(
     if as_json:
         print_json(json_object)
     else:
-        click.echo(f"{sub.name} is changed.")
+        is_same = sub == old and fields.keys() <= OPTIONS_BY_NAME.keys() and not remove_header
+        click.echo(f"{sub.name} is {'unchanged: it had these values' if is_same else 'changed'}.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
         print_to_stderr(
             "The receiver needs the new key: see `fencepost subscription reveal-secret`."

@@ -12,7 +12,12 @@ from fencepost.deliveries.explanation import (
     SendingConditions,
     possibly_duplicated_attempts,
 )
-from fencepost.deliveries.reasons import FIXABLE_RELEASE_CODES, reason_for_code
+from fencepost.deliveries.reasons import (
+    CUSTOMERS_DOUBT_BY_WHOSE,
+    FIXABLE_RELEASE_CODES,
+    Whose,
+    reason_for_code,
+)
 from fencepost.deliveries.states import UNDER_LEASE, Fact, State
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
@@ -40,7 +45,7 @@ TLS_VERSION_TOO_OLD_MESSAGE: Final = "the server offers neither TLS 1.2 nor 1.3"
 NO_SHARED_CIPHER_MESSAGE: Final = "none of our ciphers"
 REQUEST_PARTLY_READ_MESSAGE: Final = "but had not read the whole request"
 CLIENT_CERT_REJECTED_MESSAGE: Final = "the server may have rejected the client certificate"
-_HINTS_BY_ERROR_MESSAGE: Final = {
+_HINTS_BY_RECEIVERS_MESSAGE: Final = {
     CLIENT_CERT_REJECTED_MESSAGE: (
         "Check that it accepts the endpoint's client certificate, and look for a crash in its log."
     ),
@@ -53,6 +58,12 @@ _HINTS_BY_ERROR_MESSAGE: Final = {
     PORT_WITHOUT_TLS_MESSAGE: (
         "That port answers in plain HTTP. Put your server's HTTPS port into the URL."
     ),
+    "certificate has expired": "Its certificate has expired. Renew it.",
+    "Hostname mismatch": "Its certificate is for another name than the one in the URL.",
+}
+"""Advice for a failure that only the receiver can cause, by a substring of its error message."""
+_HINTS_BY_ERROR_MESSAGE: Final = {
+    **_HINTS_BY_RECEIVERS_MESSAGE,
     "self signed": (
         "Its certificate is self-signed. Get one from a public authority, or edit the endpoint and"
         " add it as the certificate authority."
@@ -61,10 +72,8 @@ _HINTS_BY_ERROR_MESSAGE: Final = {
         "Its certificate's issuer is unknown. Send the intermediate certificates too or, for a"
         " private authority, edit the endpoint and add that."
     ),
-    "certificate has expired": "Its certificate has expired. Renew it.",
-    "Hostname mismatch": "Its certificate is for another name than the one in the URL.",
 }
-"""Advice for a failure, keyed by a substring of its error message."""
+"""The same, with what a proxy of ours or our missing authorities can cause too."""
 _TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
     State.RECEIVED: "The event was created",
     State.ENCRYPTED: "It was queued for your endpoint",
@@ -99,8 +108,13 @@ def suggest_fix_for_failure(
     error: str | None,
     error_message: str | None = None,
     location: str | None = None,
+    *,
+    whose: Whose = Whose.THEIRS,
 ) -> str:
-    """Suggest a fix for a failure, given its message and a redirect's target. May be empty."""
+    """Suggest a fix for a failure, given its message and a redirect's target. May be empty.
+
+    Our doubt about ``whose`` it is follows. If others fail too, it replaces general advice.
+    """
     if error == ErrorClass.REDIRECT and location:
         return f"It redirects to {location}, and we follow no redirects. Use the final URL."
     has_useful_message = error in {
@@ -110,14 +124,23 @@ def suggest_fix_for_failure(
         ErrorClass.BAD_RESPONSE,
     }
     message = (error_message or "").replace("self-", "self ") if has_useful_message else ""
-    for substring, hint in _HINTS_BY_ERROR_MESSAGE.items():
-        if substring in message:
-            return hint
+    hint = next((each for part, each in _HINTS_BY_ERROR_MESSAGE.items() if part in message), "")
+    if not hint and (status or whose in {Whose.THEIRS, Whose.UNKNOWN}):
+        hint = _suggest_general_fix(status, error)
+    return hint if status else f"{hint} {CUSTOMERS_DOUBT_BY_WHOSE.get(whose, '')}".strip()
+
+
+def _suggest_general_fix(status: int | None, error: str | None) -> str:
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
     if not error:
         return ""
     return _HINTS_BY_HTTP_STATUS.get(status) or reason_for_code(error).customer_advice
+
+
+def is_only_the_receivers(error_message: str | None) -> bool:
+    """Return whether a failure's message shows a cause that can only be the receiver's."""
+    return any(part in (error_message or "") for part in _HINTS_BY_RECEIVERS_MESSAGE)
 
 
 def unmet_filter_condition(row: TrailRow) -> str | None:

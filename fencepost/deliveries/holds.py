@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_event_type_globs
+from fencepost.events import check_event_type_globs, is_own_type
 from fencepost.text import format_count_with_noun
 
 EVERYTHING: Final = "*"
@@ -84,12 +84,25 @@ class OnHoldCount:
     """What waits for one hold and no other.
 
     ``events`` await fan-out. ``behind`` are deliveries that wait in order behind one on hold.
+    ``paused`` of the ``deliveries`` also wait for their subscription or tenant to be resumed.
     """
 
     deliveries: int
     events: int
     behind: int
     is_capped: bool
+    paused: int = 0
+
+    @property
+    def freed(self) -> OnHoldCount:
+        """What a release lets go."""
+        return replace(self, deliveries=self.deliveries - self.paused, paused=0)
+
+    @property
+    def paused_in_words(self) -> str:
+        """A sentence on what a release leaves waiting for a resume. May be empty."""
+        stay = format_count_with_noun(self.paused, "more stays", "more stay")
+        return f"{stay} paused until you resume the subscription or tenant." if self.paused else ""
 
     def __str__(self) -> str:
         """Return the counts in words."""
@@ -111,6 +124,6 @@ def check_types(types: Sequence[str], *, field: str = "event_types") -> list[str
     globs = check_event_type_globs(types, field=field, maximum=MAX_TYPES)
     if not globs:
         raise InvalidInputError(field, "Name at least one event type, or * for all.")
-    if any(each.startswith("fencepost.") for each in globs):
+    if any(map(is_own_type, globs)):
         raise InvalidInputError(field, "Alerts, notices and tests (fencepost.*) are always sent.")
     return [EVERYTHING] if EVERYTHING in globs else sorted(globs)

@@ -6,7 +6,7 @@ or refuses deliveries for a new reason needs a row here, and nothing else.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 from enum import StrEnum
 from functools import partial
@@ -25,6 +25,34 @@ class ResponsibleParty(StrEnum):
     RECEIVER = "receiver"  # whoever runs the server behind the endpoint
     SENDER = "sender"  # the operator; customers learn only that the problem is not theirs
     NOBODY = "nobody"  # nothing is broken: the cause is intentional, such as a pause or a limit
+
+
+class Whose(StrEnum):
+    """Whose outage it is that an endpoint gives no answer. ``Route.judge`` alone decides that."""
+
+    OURS = "ours"
+    SUSPECT = "suspect"  # too little to excuse its failures, but enough to wake somebody
+    UNKNOWN = "unknown"
+    THEIRS = "theirs"
+
+    @classmethod
+    def worst(cls, judgements: Iterable[str]) -> Whose:
+        """Return the one that points most to us."""
+        return cls(min(judgements, key=list[str](cls).index, default=cls.THEIRS))
+
+
+DOUBT_BY_WHOSE: Final = {
+    Whose.OURS: "The cause is on our side",
+    Whose.SUSPECT: "Several customers have stopped answering,"
+    " so our network, proxy or DNS may be down",
+    Whose.UNKNOWN: "Nothing shows yet whether the fault is theirs or ours",
+}
+"""What operators read, wherever they do."""
+CUSTOMERS_DOUBT_BY_WHOSE: Final = {
+    Whose.OURS: "We cannot reach other endpoints either, so the cause is on our side.",
+    Whose.SUSPECT: "We could not reach other endpoints either, so the cause may be on our side.",
+    Whose.UNKNOWN: "We cannot rule out a fault of our own.",
+}
 
 
 class EffectOnDelivery(StrEnum):
@@ -241,8 +269,8 @@ _ALL_REASONS: Final = (
         label="The URL is not allowed",
         operator_text="The subscription's URL is invalid or not allowed",
         blame=("Settings", "Correct the URL."),
-        customer_text="We cannot send to this URL",
-        customer_advice="Give the endpoint a public https URL.",
+        customer_text="Our settings keep us from sending to this URL",
+        customer_advice="If the URL is right, contact support.",
     ),
     _receiver_fault(
         "invalid_header",
@@ -308,6 +336,12 @@ _ALL_REASONS: Final = (
         "check the proxy, DNS and network, and the workers' open files, ports and memory",
         label="An error on our side",
         blame=("Us", "The request did not leave the worker. Check the proxy and DNS."),
+    ),
+    _sender_fault(
+        "url_forbidden",
+        "a worker's settings forbid the URL",
+        "restart every worker with the setting that allows it, or change the URL",
+        operator_text="the worker's settings forbid its URL",
     ),
     _sender_fault(
         "unsupported",

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Final
 
 from fencepost.models import AttemptResult, ErrorClass
-from fencepost.subscriptions.options import SendingOptions
+from fencepost.subscriptions.options import SendingOptions, follows_endpoint_health
 from fencepost.text import mask_url
 
 DEFAULT_MAX_ATTEMPTS: Final = SendingOptions().max_attempts
@@ -237,7 +237,9 @@ def further_retry_statuses(options: SendingOptions, event_type: str) -> Collecti
 
     A working endpoint may well answer 404 to a notice, which it never asked for.
     """
-    if options.retry_preset == "three-days" and event_type.startswith("fencepost.endpoint."):
+    if follows_endpoint_health(options.retry_preset) and event_type.startswith(
+        "fencepost.endpoint."
+    ):
         return set(options.retry_statuses).difference(ENDPOINT_STATUSES)
     return options.retry_statuses
 

@@ -92,6 +92,8 @@ class Account:
         staying: the missing deliveries that no button sends now: their type is on hold, or they
             are untried and wait for their endpoint.
         oldest_at: when the oldest missing delivery was created.
+        dead_at: when the newest dead letter died.
+        older: the accounts of what had died before the incident began. No other field counts that.
         later: the events that are missing now, if this is the account of a settled incident.
         later_erased: the endpoint's current ``to_close``, if the incident is settled.
         nodes_away: the nodes that may have its events, and could not be asked.
@@ -117,6 +119,8 @@ class Account:
     nodes_away: int = 0
     oldest_at: datetime | None = None
     oldest_paused_at: datetime | None = None
+    dead_at: datetime | None = None
+    older: tuple[Account, ...] = ()
     off_periods: tuple[OffPeriod, ...] = ()
     given_up: tuple[GivenUp, ...] = ()
     expired_before: datetime | None = None
@@ -134,6 +138,24 @@ class Account:
             else:
                 sums[name] = min(filter(None, (ours, theirs)), default=None)
         return replace(self, **sums)
+
+    @property
+    def with_older(self) -> Account:
+        """The account of all that the endpoint lacks, as the API and the commands give it."""
+        return sum(self.older, replace(self, older=()))
+
+    @property
+    def older_until(self) -> datetime | None:
+        """When the newest of the older dead letters died, if any is left."""
+        return max((each.dead_at for each in self.older if each.dead_at), default=None)
+
+    def older_in_words(self, noun: str = "dead letter") -> str:
+        """Count the older dead letters, and give their date. Empty if there are none."""
+        if self.older_until is None:
+            return ""
+        count = sum(each.stranded for each in self.older)
+        date = f"{'from' if count == 1 else 'up to'} {self.older_until.astimezone(UTC):%Y-%m-%d}"
+        return f"{format_count_with_noun(count, f'older {noun}')} {date}"
 
     @property
     def passed_by(self) -> int:

@@ -14,6 +14,7 @@ class Lack(NamedTuple):
     missing: int
     erased: int
     is_cut: bool
+    older: int = 0  # the dead letters from before the incident
 
     @property
     def in_words(self) -> str:
@@ -23,6 +24,8 @@ class Lack(NamedTuple):
             clauses.append(format_count_with_noun(self.missing, "event"))
         if self.erased:
             clauses.append(f"{self.erased:,} erased")
+        if self.older:
+            clauses.append(f"{self.older:,} older")
         text = " and ".join(clauses)
         if self.is_cut:
             return f"at least {text}" if text else "not known"

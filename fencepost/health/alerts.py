@@ -11,6 +11,7 @@ from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.holds import FORGOTTEN_AFTER, Hold
+from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, Whose
 from fencepost.health.diagnosis import (
     WAIT_PROBLEM_THRESHOLD,
     UnhealthySubscriptions,
@@ -163,6 +164,12 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
     }
 )
 
+_UNRESOLVED: Final = {
+    "stop": "because the subscription was stopped",
+    "ours": "because the cause turned out to be on our side",
+    "blocked": "but events still cannot leave",
+}
+
 RATE_MEASUREMENT_WINDOW: Final = timedelta(minutes=5)
 """The period over which alert rules compute rates, such as the share of retries."""
 DLQ_GROWTH_WINDOW: Final = timedelta(hours=1)
@@ -243,8 +250,10 @@ class Alert:
     is_quiet: bool = False
     """Whether the alert is still open although no check has found its problem for a minute."""
     incident_id: UUID | None = None
-    is_closed_by_stop: bool = False
-    """Whether its subscription was paused, off or removed when it closed."""
+    whose: Whose = Whose.THEIRS
+    """The judgement of its incident's outage, while it is open."""
+    closed_because: str | None = None
+    """A key of ``_UNRESOLVED``, if events still could not leave when it closed."""
 
     @property
     def summary(self) -> str:
@@ -268,10 +277,11 @@ class Alert:
         }
         if self.node and is_local and not is_about_state:
             text += f" on node {self.node}"
+        if doubt := DOUBT_BY_WHOSE.get(self.whose):
+            text += f". {doubt}"
         if self.closed_at is None or self.closed_at == self.opened_at:
             return f"Not seen lately: {text}" if self.is_quiet else text
-        duration_seconds = (self.closed_at - self.since).total_seconds()
-        duration = format_duration(duration_seconds * 1000)
-        if self.is_closed_by_stop:
-            return f"Closed after {duration}, because the subscription was stopped: {text}"
+        duration = format_duration((self.closed_at - self.since).total_seconds() * 1000)
+        if self.closed_because:
+            return f"Closed after {duration}, {_UNRESOLVED[self.closed_because]}: {text}"
         return f"Resolved after {duration}: {text}"

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from types import MappingProxyType
 from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
@@ -14,10 +15,9 @@ from uuid import UUID
 from fencepost.deliveries.dead_letters import DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.deliveries.grouping import group_by
-from fencepost.deliveries.reasons import reason_for_code
-from fencepost.health.routes import MIN_CUSTOMERS, UNANSWERED_ERRORS, Route, RouteName
+from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, Whose, reason_for_code
+from fencepost.health.routes import MIN_CUSTOMERS, UNANSWERED_ERRORS
 from fencepost.models import ErrorClass
-from fencepost.text import capitalize_first
 
 MIN_ENDPOINTS_OF_HOST: Final = 5
 """If this many endpoints fail on one host, the outage is that host's."""
@@ -29,20 +29,6 @@ _COMMON_CAUSE_BY_STATUS: Final = dict.fromkeys(
     (401, 403), "the workers' clock and outgoing IP address"
 )
 """What to check if many hosts begin to answer with this status."""
-
-
-def name_outage(routes: Collection[str]) -> str:
-    """Say that these routes are failing, without a full stop."""
-    names = " and ".join(RouteName(each).in_words for each in sorted(routes))
-    verb = "is" if len(routes) == 1 else "are"
-    return f"{capitalize_first(names)} {verb} failing"
-
-
-def have_routes_worked(routes: Iterable[Route], since: datetime) -> bool:
-    """Return whether each route on which requests have failed since then has also worked."""
-    earliest = since - CORRELATED_FAILURE_WINDOW  # routes date a failure by its request's start
-    times = [each.worked_until for each in routes if each.failed_at and each.failed_at >= earliest]
-    return bool(times) and all(at and at > since for at in times)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +43,7 @@ class FailureCause:
     began: Mapping[str | None, datetime]  # when the endpoints began to fail, by their URL's host
     last_at: datetime
     is_replayable: bool  # whether any of the dead letters can be sent again
-    routes: Sequence[Route] = ()  # of the nodes that have these failures
+    judgements: frozenset[Whose]  # of those of its endpoints that still give no answer
 
     @property
     def subscription_count(self) -> int:
@@ -88,39 +74,27 @@ class FailureCause:
         reason = reason_for_code(self.error)
         if reason.blame:
             return reason.blame
-        if outages := self._failing_routes:
-            return "Likely us", f"{name_outage(outages)}."
+        if self.status or self.error not in UNANSWERED_ERRORS:
+            return self._unless_many("The request arrived, and this was the response.")
+        whose = Whose.worst(self.judgements)
+        if whose in {Whose.OURS, Whose.SUSPECT}:
+            return "Likely us" if whose is Whose.OURS else "Unclear", f"{DOUBT_BY_WHOSE[whose]}."
+        if self.judgements:
+            return self._unless_many("Our requests can leave." if whose is Whose.THEIRS else "")
+        is_spread = self.host_count >= MIN_CUSTOMERS
+        return self._unless_many("The hosts began to fail at different times." if is_spread else "")
+
+    def _unless_many(self, evidence: str) -> tuple[str, str]:
+        """Blame the receivers on this evidence, unless many have something in common."""
         if self.host_count == 1 and self.subscription_count >= MIN_ENDPOINTS_OF_HOST:
             return "Likely them", f"All are on one host, {next(iter(self.began))}."
-        check = _COMMON_CAUSE_BY_STATUS.get(self.status) if self.status else reason.common_cause
+        common_cause = reason_for_code(self.error).common_cause
+        check = _COMMON_CAUSE_BY_STATUS.get(self.status) if self.status else common_cause
         together = self.peak_hosts_failing_together
         if check and together >= MIN_CUSTOMERS:
             return "Unclear", f"{together} hosts began to fail together. Check {check}."
-        hint = self._evidence_against_them
-        return ("Likely them", hint) if hint else ("Unclear", "Too few hosts to tell.")
-
-    @property
-    def _failing_routes(self) -> set[str]:
-        """The routes during whose outage a host began to fail in this way."""
-        if self.status or self.error not in UNANSWERED_ERRORS:
-            return set()
-        latest = max(self.began.values())
-        return {
-            each.name
-            for each in self.routes
-            if each.failing_since and each.failing_since <= latest
-            if (each.name == RouteName.RESOLVER) == (self.error == ErrorClass.DNS)
-        }
-
-    @property
-    def _evidence_against_them(self) -> str | None:
-        if self.status or self.error not in UNANSWERED_ERRORS:
-            return "The request arrived, and this was the response."
-        if self.retrying and have_routes_worked(self.routes, max(self.began.values())):
-            return "Other requests get through."
-        if self.host_count >= MIN_CUSTOMERS:
-            return "The hosts began to fail at different times."
-        return None
+        doubt = f"{DOUBT_BY_WHOSE[Whose.UNKNOWN]}."
+        return ("Likely them", evidence) if evidence else ("Unclear", doubt)
 
     def narrow_list_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter:
         """Narrow a list filter to the deliveries with this cause's error class and status."""
@@ -144,7 +118,7 @@ def causes_from_tallies(
     retrying: Iterable[DeadLetterTally],
     origins: Mapping[UUID, str],
     removed: Container[UUID] = (),
-    routes: Sequence[Route] = (),
+    judged: Mapping[UUID, Whose] = MappingProxyType({}),
 ) -> list[FailureCause]:
     """Sum failure counts by cause, leaving out the subscriptions that are not in ``origins``."""
     dead_by_cause = _group_tallies_by_cause(dead, origins)
@@ -155,19 +129,20 @@ def causes_from_tallies(
         dead_tallies = dead_by_cause[error, status]
         retrying_tallies = retrying_by_cause[error, status]
         all_tallies = dead_tallies + retrying_tallies
+        subs = frozenset(each.subscription_id for each in all_tallies)
         has_endpoint = any(each.subscription_id not in removed for each in dead_tallies)
         cause = FailureCause(
             error,
             status,
             dead=sum(each.count for each in dead_tallies),
             retrying=sum(each.count for each in retrying_tallies),
-            subscription_ids=frozenset(each.subscription_id for each in all_tallies),
+            subscription_ids=subs,
             began=_first_failure_by_host(
                 (hosts[origins[each.subscription_id]], each.first_at) for each in all_tallies
             ),
             last_at=max(each.last_at for each in all_tallies),
             is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
-            routes=routes,
+            judgements=frozenset(judged[id_] for id_ in subs if id_ in judged),
         )
         causes.append(cause)
     return _sort_by_subscription_count(causes)
@@ -214,5 +189,5 @@ def _sum_identical_causes(causes: Sequence[FailureCause]) -> FailureCause:
         began=_first_failure_by_host(start for each in causes for start in each.began.items()),
         last_at=max(each.last_at for each in causes),
         is_replayable=any(each.is_replayable for each in causes),
-        routes=[route for each in causes for route in each.routes],
+        judgements=frozenset(whose for each in causes for whose in each.judgements),
     )

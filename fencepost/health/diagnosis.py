@@ -17,6 +17,7 @@ from fencepost.deliveries.reasons import (
     EffectOnDelivery,
     Reason,
     WhereDetected,
+    Whose,
     reason_for_code,
 )
 from fencepost.events import TENANT_WILDCARD
@@ -74,6 +75,7 @@ class IncidentSummary(NamedTuple):
     delivered: int
     dead: int
     status: int | None = None
+    whose: Whose = Whose.THEIRS
 
     @property
     def cause_as_problem(self) -> Problem:
@@ -121,6 +123,7 @@ class HealthDiagnosis:
     dead: int = 0
     incident_id: UUID | None = None
     is_down: bool = field(default=False, compare=False)
+    whose: Whose = Whose.THEIRS
 
     @property
     def subscription_full_name(self) -> str:
@@ -150,6 +153,7 @@ class HealthDiagnosis:
             dead=sum(part.dead for part in parts),
             incident_id=next((part.incident_id for part in ranked if part.incident_id), None),
             is_down=any(part.is_down for part in parts),
+            whose=Whose.worst(part.whose for part in parts),
         )
 
     def for_customer(self) -> HealthDiagnosis:
@@ -206,6 +210,7 @@ def diagnose_subscription(facts: SubscriptionHealthFacts) -> HealthDiagnosis:
         incident.dead,
         incident_id,
         facts.is_down,
+        incident.whose,
     )
 
 
@@ -285,6 +290,11 @@ class UnhealthySubscriptions:
 
     found: Mapping[UUID, HealthDiagnosis] = field(default_factory=dict)
     estimates: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def whose(self) -> Whose:
+        """The judgement of any of their outages that points most to us."""
+        return Whose.worst(each.whose for each in self.found.values())
 
     def ids_with_health(self, health: HealthStatus) -> list[UUID]:
         """Return the subscriptions with this health, most dead letters and failures first."""

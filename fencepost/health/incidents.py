@@ -18,6 +18,7 @@ from uuid import UUID
 from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
 from fencepost.deliveries.places import IncidentSpan
 from fencepost.deliveries.probes import PROBE_INTERVAL
+from fencepost.deliveries.reasons import Whose
 from fencepost.subscriptions.states import ChangeCause, SubscriptionState
 from fencepost.text import format_utc_minute
 
@@ -34,10 +35,9 @@ DOWN_AFTER: Final = timedelta(minutes=1)
 EVENTS_TO_BE_DOWN: Final = 3
 FAILURES_TO_BE_DOWN: Final = 50
 """An outage of this length makes an endpoint down, if this many events had their first failure in
-it, or it has more failures than two events can have. Retries of a few bad events do neither.
+it, or it has more failures than two events can have.
 ``webhook_down_endpoints`` leaves out ordered endpoints, which get one event at a time anyway."""
 DOWN_WITH_BAD_EVENTS_AFTER: Final = timedelta(minutes=15)
-_BAD_EVENT_AGE: Final = timedelta(seconds=30)
 """If events kept failing beside the last success, a minute without another one says little."""
 
 RECOVERED_AFTER_NO_FAILURE_FOR: Final = timedelta(seconds=15)
@@ -144,9 +144,10 @@ class AttemptOutcome(NamedTuple):
         is_own: the event is an alert or a notice.
         is_rejected: the failure is of a kind that is not retried.
         is_first: the delivery's first failure at its receiver, or its first since it had finished.
-        tried_since: the delivery's first attempt.
         rest: for how long a 429 has asked us to rest.
         is_test: the successes are of test events.
+        is_bad: its event had long been failing when the endpoint last accepted another.
+        excused_by: when the endpoint accepted another, if that makes this the event's own failure.
     """
 
     subscription_id: UUID
@@ -160,9 +161,10 @@ class AttemptOutcome(NamedTuple):
     is_own: bool = False
     is_rejected: bool = False
     is_first: bool = False
-    tried_since: datetime | None = None
     rest: timedelta | None = None
     is_test: bool = False
+    is_bad: bool = False
+    excused_by: datetime | None = None
 
 
 class SubscriptionSnapshot(NamedTuple):
@@ -213,7 +215,7 @@ class Incident:
         last_success_at: if it is from before ``began_at``, it may be rounded down to its minute.
         outage_since: the start of a run of nothing but retryable failures, other than 429. It has
             ``outage_failures``, of which ``outage_events`` were a delivery's first.
-        has_bad_events: in that run, an event failed that had kept failing before the last success.
+        has_bad_events: a bad event has failed since the last success.
         last_refusal_at: the last failure that had an HTTP status.
         before_streak: the columns to restore if the streak turns out to be an outage of ours.
         down_since: the start of the last outage that made the endpoint down. It is down until a
@@ -222,6 +224,7 @@ class Incident:
             ``down_since``, the endpoint is down for just as long.
         edited_at: the subscription's last edit that this record has seen.
         excused_at: when the failures since the last success were found to be caused by us.
+        whose: what ``Route.judge`` says of the failures since the last success.
         oldest_delivery_id: the oldest delivery that has failed.
         minutes: counts per minute within ``FAILURE_RATE_WINDOW``.
             ``failed``, ``delivered`` and ``dead`` are their sums.
@@ -266,6 +269,7 @@ class Incident:
     rests_until: datetime | None = None
     edited_at: datetime | None = None
     excused_at: datetime | None = None
+    whose: Whose = Whose.THEIRS
     first_failure_id: UUID
     first_failure_seq: int
     last_failure_id: UUID
@@ -309,6 +313,11 @@ class Incident:
         """Whether our own events or our own outage explain the failures since the last success."""
         return self.excused_at is not None and self.excused_at >= self.last_failure_at
 
+    @property
+    def has_retries_to_move(self) -> bool:
+        """Whether anything has failed since the last success, so that good news may move it."""
+        return bool(self.streak or self.has_bad_events)
+
     def is_resting(self, at: datetime) -> bool:
         """Return whether the endpoint rests, as it asked with a 429."""
         return self.rests_until is not None and at < self.rests_until
@@ -327,6 +336,11 @@ class Incident:
         if outcome.is_test:
             self.may_be_repaired = True
             self.outage_since = None  # or repeated probes with one bad event would make it down
+        elif outcome.excused_by:
+            self.has_bad_events = True
+            self.last_success_at = max(
+                outcome.excused_by, self.last_success_at or outcome.excused_by
+            )
         elif outcome.cause and outcome.delivery_id:
             if self.is_of_own_events or not self._has_failed_since_resume:
                 self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
@@ -390,10 +404,9 @@ class Incident:
             self.outage_since = failure.at
             self.outage_failures = 0
             self.outage_events = 0
-            self.has_bad_events = False
         self.outage_failures += 1
         self.outage_events += failure.is_first
-        self.has_bad_events |= self._is_bad_event(failure)
+        self.has_bad_events |= failure.is_bad
         down_after = DOWN_WITH_BAD_EVENTS_AFTER if self.has_bad_events else DOWN_AFTER
         is_wide = (
             self.outage_events >= EVENTS_TO_BE_DOWN or self.outage_failures >= FAILURES_TO_BE_DOWN
@@ -401,13 +414,6 @@ class Incident:
         is_down = self.down_since and self._has_lasted_since(self.down_since)
         if is_wide and failure.at - self.outage_since >= down_after and not is_down:
             self.down_since = self.outage_since
-
-    def _is_bad_event(self, failure: AttemptOutcome) -> bool:
-        if failure.is_first or not (failure.tried_since and self.last_success_at):
-            return False
-        if self.down_since and failure.tried_since >= self.down_since - DOWN_AFTER:
-            return False  # the outage before explains its failures
-        return self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
 
     def _has_lasted_since(self, start: datetime) -> bool:
         """Outcomes that are recorded together share their time, so a success then counts too."""
@@ -423,8 +429,10 @@ class Incident:
         self._add_to_minute_counts(successes.at, delivered=successes.attempts)
         # After a short gap, what failed twice in it is due within two minutes anyway.
         is_short = self.last_success_at and successes.at - self.last_success_at < DOWN_AFTER
-        if self.streak and not is_short:
-            gap_start = max(self.began_at, self.last_success_at or self.began_at)
+        if self.has_retries_to_move and not is_short:
+            gap_start = self.last_success_at or self.began_at
+            if not self.has_bad_events:  # these may have failed before this record began
+                gap_start = max(self.began_at, gap_start)
             self.ended_gaps.append((gap_start, successes.at))
         # An earlier success is not a probe's, but that of a request from before the rest.
         if self.rests_since and successes.at >= self.rests_since + PROBE_INTERVAL:
@@ -438,6 +446,7 @@ class Incident:
         elif self.failing_since and successes.at < self.failing_since:
             return
         self.streak = 0
+        self.has_bad_events = False
         self.success_streak = min(
             FAILURES_TO_OPEN_INCIDENT, self.success_streak + successes.attempts
         )
@@ -505,7 +514,7 @@ class Incident:
 
     def is_unrelated_to_new_failure(self, failure: AttemptOutcome) -> bool:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
-        if self.opened_at or self.is_resting(failure.at):
+        if self.opened_at or self.is_resting(failure.at) or failure.excused_by:
             return False
         if self.streak:
             return self._follows_old_rejection(failure, FAILURE_RATE_WINDOW)
@@ -603,7 +612,7 @@ class Incident:
             return
         if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
             self._close(self.recovered_at + RELAPSE_WINDOW, IncidentEnd.RECOVERED)
-        elif not (self.opened_at or self.streak or self.failed):
+        elif not (self.opened_at or self.has_retries_to_move or self.failed):
             self.closed_at = now
 
     @property
@@ -786,6 +795,7 @@ def _start_record_at_failure(
     if unrelated_record:
         record.set_outcomes_per_minute(unrelated_record.minutes)
         record.last_success_at = unrelated_record.last_success_at
+        record.has_bad_events = unrelated_record.has_bad_events
         unrelated_record.closed_at = failure.at
     else:
         record.set_outcomes_per_minute(earlier_minutes)

@@ -8,7 +8,8 @@ from datetime import datetime
 from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
-from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
+from fencepost.deliveries.customer_wording import describe_attempt_outcome
+from fencepost.deliveries.reasons import CUSTOMERS_DOUBT_BY_WHOSE
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.health.notices import MAX_DEAD_LETTERS_COUNTED, EndpointNotice
@@ -19,7 +20,6 @@ _RESEND_ADVICE: Final = "Open the endpoint's page to have what is missing sent a
 DEAD_LETTERS_NOTE: Final = f"We have given up on at least one event. {_RESEND_ADVICE}"
 _STILL_TRYING: Final = "We are still trying to send what is missing."
 _RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
-_MAY_BE_OURS: Final = "We could not reach other endpoints either, so the cause may be on our side."
 _NOTICE_WORDING: Final = {
     ("failing", "failing"): ("keeps failing", "It began at {since}. {cause}"),
     ("reminder", "failing"): (
@@ -119,14 +119,6 @@ def mail_topic_for_notice(subscription_id: UUID, kind: str) -> str:
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
-def describe_failure(
-    status: int | None, error: str | None, message: str | None, *, may_be_ours: bool
-) -> str:
-    """Describe a failure, followed by advice or by our doubt about its cause."""
-    advice = _MAY_BE_OURS if may_be_ours else suggest_fix_for_failure(status, error, message)
-    return f"{describe_attempt_outcome(status, error)}. {advice}"
-
-
 def notice_to_mail_item(
     notice: EndpointNotice, cause: str = "", *, for_operator: bool = False
 ) -> MailItem:
@@ -164,8 +156,8 @@ def _dead_letters_to_mail_item(notice: EndpointNotice) -> MailItem:
     if notice.dead_letters >= MAX_DEAD_LETTERS_COUNTED:
         events = f"at least {events}"
     cause = f"{describe_attempt_outcome(notice.status, notice.error)}."
-    if notice.may_be_ours and not notice.status:
-        cause += f" {_MAY_BE_OURS}"
+    if notice.whose in CUSTOMERS_DOUBT_BY_WHOSE and not notice.status:
+        cause += f" {CUSTOMERS_DOUBT_BY_WHOSE[notice.whose]}"
     return {
         "title": f"Your webhook endpoint {notice.name} has missed {events}",
         "about": notice.origin,
@@ -189,6 +181,9 @@ def _describe_account(notice: EndpointNotice) -> dict[str, str]:
             sentences.append(_STILL_TRYING if is_on_its_way else _RESEND_ADVICE)
         if account.on_hold:
             sentences.append(f"On our side, {account.on_hold_in_words}.")
+    if older := account.older_in_words("event"):
+        advice = "" if _RESEND_ADVICE in sentences else f" {_RESEND_ADVICE}"
+        sentences.append(f"Apart from this outage, it still lacks {older}.{advice}")
     if notice.stopped_as:
         sentences.append(f"It is {notice.stopped_as} now, so nothing is sent to it.")
     return {"lack": lack, "rest": " ".join(sentences)}

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import UUID
 
+from fencepost.deliveries.reasons import Whose
 from fencepost.health.account import Account
 from fencepost.models import CERTIFICATE_WARNING_PERIOD
 from fencepost.subscriptions.conventions import InstallationConventions
@@ -46,7 +47,6 @@ class EndpointNotice:
         account: what has become of a recovered incident's events.
         stopped_as: ``paused`` or ``off``, if a recovered endpoint has been stopped since.
         dead_letters: how many it reports. The last that was counted has ``status`` and ``error``.
-        may_be_ours: no endpoint has answered since this one began to fail.
     """
 
     id: UUID
@@ -68,7 +68,7 @@ class EndpointNotice:
     dead_letters: int = 0
     status: int | None = None
     error: str | None = None
-    may_be_ours: bool = False
+    whose: Whose = Whose.THEIRS
 
     @property
     def is_published_as_event(self) -> bool:

@@ -1,8 +1,8 @@
-"""The routes by which requests leave, and when failures on one are our outage, not customers'."""
+"""The routes by which requests leave, and the one judgement of whose outage it is."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 from uuid import UUID
 
+from fencepost.deliveries.reasons import Whose
 from fencepost.models import ErrorClass
 from fencepost.subscriptions.egress import parse_ip_address
 
@@ -17,8 +18,6 @@ UNANSWERED_ERRORS: Final = frozenset(
     {ErrorClass.DNS, ErrorClass.CONNECT, ErrorClass.TLS, ErrorClass.TIMEOUT, ErrorClass.RESET}
 )
 """The failures that a broken route can cause."""
-ERRORS_THAT_MAY_BE_OURS: Final = [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]
-"""A token endpoint is reached by the same routes."""
 
 MIN_CUSTOMERS: Final = 5
 FAILING_PER_ANSWERING: Final = 4
@@ -30,6 +29,7 @@ _RECENTLY: Final = timedelta(minutes=1)
 _MANY_CUSTOMERS: Final = 25
 _KEPT_CONNECTIONS_LAST: Final = timedelta(seconds=150)
 _ANSWERS_COUNT_FOR: Final = timedelta(minutes=5)
+_FAILURES_COUNT_FOR: Final = timedelta(minutes=6)
 _UNUSED_AFTER: Final = timedelta(minutes=30)
 
 
@@ -71,6 +71,9 @@ class TriedEndpoint(NamedTuple):
     Attributes:
         customer: its tenant, or else its own id.
         is_left_over: it fails with an event from before the end of our last outage.
+        is_new: it has given no answer since it began to fail, and is not paused.
+        is_retried: its last request will be repeated.
+        was_reached: only its own server can fail as it does, such as by an expired certificate.
     """
 
     subscription_id: UUID
@@ -78,6 +81,9 @@ class TriedEndpoint(NamedTuple):
     origin: str
     at: datetime
     is_left_over: bool = False
+    is_new: bool = True
+    is_retried: bool = True
+    was_reached: bool = False
 
 
 def list_routes_of_answer(origin: str, ip: str | None, *, by_proxy: bool) -> list[RouteName]:
@@ -137,10 +143,6 @@ class Route:
         if self.failed_at and now - self.failed_at > _UNUSED_AFTER:
             self.failing_since = None
 
-    def is_silent(self, now: datetime) -> bool:
-        """Return whether nobody has answered by this route for a while."""
-        return self.answered_at is None or now - self.answered_at >= MIN_SILENCE
-
     @property
     def worked_until(self) -> datetime | None:
         """When it was last known to work. Open connections can outlive a route for a while."""
@@ -149,23 +151,37 @@ class Route:
         earliest = self.answered_at - _KEPT_CONNECTIONS_LAST
         return max(earliest, self.connected_at or earliest)
 
-    def is_suspect(self, failing: Iterable[TriedEndpoint], now: datetime) -> bool:
-        """Return whether several customers have failed on it for a while, and none has answered.
+    def judge(
+        self,
+        silent: Collection[TriedEndpoint],
+        read_answered: Callable[[], Collection[TriedEndpoint]],
+        now: datetime,
+    ) -> dict[UUID, Whose]:
+        """Say whose outage each has that has gone silent since ``worked_until``. Begin one of ours.
 
-        That is too little to excuse their failures, but enough to wake somebody.
+        What is left out is theirs. ``read_answered`` gives each endpoint's latest answer.
         """
+        new = [each for each in silent if each.is_new]
+        may_begin = not self.failing_since and count_customers(new) >= MIN_CUSTOMERS
+        if may_begin and self.is_failing_now(now) and self._explains(new, read_answered(), now):
+            self.failing_since = min(each.at for each in new)
+        if self.failing_since:
+            return {each.subscription_id: Whose.OURS for each in silent}
+        unreached = [each for each in silent if not each.was_reached]
         since = now - _RECENTLY
-        if self.answered_at and self.answered_at > since:
-            return False
-        return count_customers(each for each in failing if each.at <= since) > 1
+        lasting = (each for each in unreached if each.is_retried and each.at <= since)
+        is_suspect = (self.answered_at or since) <= since and count_customers(lasting) > 1
+        whose = Whose.SUSPECT if is_suspect else Whose.UNKNOWN
+        return {each.subscription_id: whose for each in unreached}
 
-    def is_to_blame(
+    def is_failing_now(self, now: datetime) -> bool:
+        """Return whether a request has failed on it lately, and nobody has answered for a while."""
+        has_failed = self.failed_at is not None and now - self.failed_at < _FAILURES_COUNT_FOR
+        return has_failed and (self.answered_at is None or now - self.answered_at >= MIN_SILENCE)
+
+    def _explains(
         self, failing: Collection[TriedEndpoint], answered: Collection[TriedEndpoint], now: datetime
     ) -> bool:
-        """Return whether this silent route explains why endpoints have begun to fail.
-
-        ``answered`` has each endpoint's latest answer, by any route.
-        """
         failing_ids = {each.subscription_id for each in failing}
         # Those that went on failing after an answer disproved an outage do not prove the next,
         # unless an endpoint that has answered since has joined them.

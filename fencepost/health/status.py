@@ -49,7 +49,6 @@ class InstallationStatus:
     unserved: Sequence[str] = ()
     holds: Sequence[Hold] = ()
     routes: Sequence[Route] = ()
-    suspect_routes: Sequence[Route] = ()
     sources: Sequence[Source] = ()
     oldest_event: WaitingEvent | None = None
 

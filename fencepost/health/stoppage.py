@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Final, Literal
 
+from fencepost.deliveries.reasons import Whose
 from fencepost.health.diagnosis import UnhealthySubscriptions
 from fencepost.health.status import InstallationStatus
 from fencepost.relay.sources import Source
@@ -39,7 +40,8 @@ def find_stoppage(
     applies: dict[Stoppage, bool] = {
         "no_worker": not workers,
         "hold": any(each.is_forgotten(now) for each in status.holds),
-        "outage": any(each.failing_since for each in status.routes) or bool(status.suspect_routes),
+        "outage": any(each.failing_since for each in status.routes)
+        or survey.whose is Whose.SUSPECT,
         "source": any(_has_stopped(each, now) for each in status.sources),
         # A missing worker is judged by its heartbeat, since a backlog is older than a deploy.
         "blocked": any(each.is_our_blocker and each.code != "no_worker" for each in lasting),

@@ -169,7 +169,7 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     name = sub.name if for_customer else qualified_subscription_name(incident.tenant, sub.name)
     if sub.removed_at:
         when = "" if incident.recovered_at else " while it failed"
-        account = report.account
+        account = report.account.with_older
         lost = account.touched - account.arrived + account.later + account.later_erased
         never_arrived = f"; {report.count_in_words(lost)} never arrived" if lost else ""
         return f"{name} was removed{when}{never_arrived}"
@@ -191,7 +191,7 @@ def _describe_trouble(report: IncidentReport) -> str:
     if sub.is_stopped:
         return "is paused"
     if report.is_endpoint_answering:
-        suffix = ", and nothing is missing" if report.account.have_all_arrived else ""
+        suffix = ", and nothing is missing" if report.account.with_older.have_all_arrived else ""
         return f"is answering again{suffix}"
     if report.incident.is_excused and report.incident.failing_since:
         return "failed on events that were put on hold"
@@ -201,7 +201,7 @@ def _describe_trouble(report: IncidentReport) -> str:
 def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: bool) -> str:
     account = report.account
     if account.have_all_arrived and report.incident.recovered_at and not report.newer_id:
-        return "Nothing is missing"
+        return "This outage lost nothing" if account.older_until else "Nothing is missing"
     past = "recovered" if report.incident.recovered_at else "was turned off while it failed"
     complaints = [state] if (state := _describe_new_trouble(report)) else []
     if report.incident.recovered_at and not complaints:

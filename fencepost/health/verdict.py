@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from typing import Final, Literal, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.reasons import REASON_BY_CODE, Reason, ResponsibleParty
-from fencepost.health.causes import MIN_ENDPOINTS_OF_HOST, have_routes_worked, name_outage
+from fencepost.deliveries.reasons import (
+    DOUBT_BY_WHOSE,
+    REASON_BY_CODE,
+    Reason,
+    ResponsibleParty,
+    Whose,
+)
+from fencepost.health.causes import MIN_ENDPOINTS_OF_HOST
 from fencepost.health.diagnosis import (
     HealthDiagnosis,
     Problem,
@@ -178,13 +184,16 @@ class Verdict:
         if starts := {each.name: each.failing_since for each in routes if each.failing_since}:
             detail = f"Nearly all hosts fail before they answer. {comfort}"
             example_id = known.example_id if known else None
-            yield Obstacle("route", name_outage(starts), detail, min(starts.values()), example_id)
+            yield Obstacle("route", _name_outage(starts), detail, min(starts.values()), example_id)
         elif known:
             messages = (problem.message or "" for _, problem in self._problems[reason])
             is_proxy = any(each.startswith("the proxy ") for each in messages)
-            title = name_outage([RouteName.PROXY]) if is_proxy else known.title
+            title = _name_outage([RouteName.PROXY]) if is_proxy else known.title
             detail = f"{known.detail} {comfort}"
             yield Obstacle("route", title, detail, known.since, known.example_id)
+        elif self.survey.whose is Whose.SUSPECT:
+            detail = f"{DOUBT_BY_WHOSE[Whose.SUSPECT]}. A test to another customer shows if it is."
+            yield Obstacle("route", "The outage may be ours", detail)
 
     def _stuck_sources(self) -> Iterator[Obstacle]:
         if stuck := [each for each in self.status.sources if each.needs_attention]:
@@ -277,8 +286,9 @@ class Verdict:
         """The name or number of the failing subscriptions if all the others work, or else ""."""
         count = self._failing_count
         is_exact = count == len(self.failing) and not (self.is_partial or self.paused)
-        is_working = self.has_delivered and not (self.urgent or self.types or self._may_be_route)
-        if not (is_exact and is_working and 0 < count < self.total):
+        is_working = self.has_delivered and not (self.urgent or self.types)
+        is_theirs = self.survey.whose is Whose.THEIRS
+        if not (is_exact and is_working and is_theirs and 0 < count < self.total):
             return ""
         if count > 1:
             return f"{count:,} subscriptions"
@@ -292,15 +302,6 @@ class Verdict:
         is_few = len(self.failing) < _MAX_NAMED
         return bool(self.exception) and is_few and parties == {ResponsibleParty.RECEIVER}
 
-    @property
-    def _may_be_route(self) -> bool:
-        """Whether an endpoint gives no answer, and no other has answered by its route since."""
-        return any(
-            not have_routes_worked(self.status.routes, each.since or self.now)
-            for each in self.failing.values()
-            if each.reason.code in UNANSWERED_ERRORS
-        )
-
 
 def _own_part(diagnosis: HealthDiagnosis) -> HealthDiagnosis:
     """Return a diagnosis without our problems, and without the health that they cause."""
@@ -313,6 +314,11 @@ def _own_part(diagnosis: HealthDiagnosis) -> HealthDiagnosis:
     is_failing = is_stopped and diagnosis.failed >= diagnosis.delivered
     health = HealthStatus.FAILING if is_failing else HealthStatus.DEGRADED
     return replace(diagnosis, problems=lasting, health=health)
+
+
+def _name_outage(routes: Collection[str]) -> str:
+    names = " and ".join(RouteName(each).in_words for each in sorted(routes))
+    return f"{capitalize_first(names)} {'is' if len(routes) == 1 else 'are'} failing"
 
 
 def _name_some(names: Iterable[str]) -> str:

@@ -108,11 +108,12 @@ def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
 
 
 def count_on_hold(ctx: OperationContext, hold: Hold) -> OnHoldCount:
-    """Count what a release of this hold would let go."""
+    """Count what waits for this hold and no other."""
     counts = ctx.run_on_each_node(lambda conn: holds.count_on_hold(conn, hold))
     return OnHoldCount(
         sum(each.deliveries for each in counts),
         sum(each.events for each in counts),
         sum(each.behind for each in counts),
         any(each.is_capped for each in counts),
+        sum(each.paused for each in counts),
     )

@@ -137,20 +137,25 @@ def _read_audit_entries(ctx: OperationContext, incident: Incident) -> Sequence[A
 
 
 def send_missing_events(
-    ctx: OperationContext, id_: UUID, shown: Shown | None = None, *, to_resume: bool | None = None
+    ctx: OperationContext,
+    id_: UUID,
+    shown: Shown | None = None,
+    *,
+    to_resume: bool | None = None,
+    with_older: bool = True,
 ) -> MissingEventsReplayResult:
     """Send all that an incident's endpoint lacks, and lift a pause that this incident caused.
 
     Under any other pause, the events are queued and wait. Calling it again while its replay runs
     changes nothing. A button promises to send now, and passes ``to_resume``: whether it said that
-    it would lift a pause.
+    it would lift a pause. Unless ``with_older``, dead letters from before the incident stay.
 
     Raises:
         MoreThanShownError: more is missing than ``shown``, or the button's promise is void.
         ConflictError: the subscription was removed, all that is left was erased, or a button
             cannot keep the order yet.
     """
-    report, until = _read_report_to_act_on(ctx, id_, shown)
+    report, until = _read_report_to_act_on(ctx, id_, shown, with_older=with_older)
     account = report.account
     resumes = report.has_caused_stop
     _require_token_scopes(ctx, ["replays", "subscriptions"] if resumes else ["replays"])
@@ -222,6 +227,8 @@ class _Sending:
         scope = DeliveryFilter(sub=(self._sub.id,), until=until)
         # Beyond the cap of the count, older deliveries may be missing.
         since = self._sub.created_at if account.is_lower_bound else account.oldest_at
+        if account.older_until:
+            since = max(since, account.older_until + _MICROSECOND)
         draft = bulk.draft_replay(self._ctx, scope, failed_since=since, reason=self._reason)
         if draft.eligible:
             self.replay = bulk.start_own_draft(self._ctx, draft)
@@ -250,7 +257,7 @@ class _Sending:
 
 
 def discard_missing_events(
-    ctx: OperationContext, id_: UUID, shown: Shown | None = None
+    ctx: OperationContext, id_: UUID, shown: Shown | None = None, *, with_older: bool = True
 ) -> DiscardedMissingEvents:
     """Give up on an endpoint's dead letters, erased ones too, and on what passed it by.
 
@@ -258,7 +265,7 @@ def discard_missing_events(
         MoreThanShownError: there are more of them than ``shown``.
         ConflictError: the subscription was removed or is off, or more may have passed it by.
     """
-    report, until = _read_report_to_act_on(ctx, id_, shown)
+    report, until = _read_report_to_act_on(ctx, id_, shown, with_older=with_older)
     account = report.account
     sub = report.subscription
     _require_token_scopes(ctx, ["discards", "subscriptions"] if account.to_fetch else ["discards"])
@@ -272,7 +279,8 @@ def discard_missing_events(
     require_no_more_than_shown(shown, account.stranded, account)
     scopes = []
     if account.dead or account.to_close:
-        scopes.append(DeliveryFilter(state=(State.DLQ,), discarded=False))
+        since = None if with_older else report.incident.began_at
+        scopes.append(DeliveryFilter(state=(State.DLQ,), discarded=False, since=since))
     if account.erased_waiting:
         scopes.append(DeliveryFilter(state=tuple(sorted(WAITING)), account=Place.ERASED))
     reason = f"given up in incident {id_}"
@@ -288,7 +296,7 @@ def discard_missing_events(
 
 
 def _read_report_to_act_on(
-    ctx: OperationContext, id_: UUID, shown: Shown | None
+    ctx: OperationContext, id_: UUID, shown: Shown | None, *, with_older: bool
 ) -> tuple[IncidentReport, datetime | None]:
     """Return the report, and the time up to which it has counted if a number is confirmed."""
     until = shown and (shown.until or read_database_time(ctx.conn))
@@ -297,7 +305,7 @@ def _read_report_to_act_on(
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
     if report.account.nodes_away:
         raise ctx.node_unreachable_error(*sorted(ctx.unreachable_node_names))
-    return report, until
+    return replace(report, account=report.account.with_older) if with_older else report, until
 
 
 def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:

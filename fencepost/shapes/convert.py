@@ -368,12 +368,11 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
         )
         for entry in tell(story, for_customer=for_customer)
     ]
+    account = story.account.with_older
     return {
         **incident_json(story.incident),
         "summary": incident_headline(story, for_customer=for_customer),
-        "account": json_from_attributes(
-            shapes.IncidentAccount, story.account, held=story.account.paused
-        ),
+        "account": json_from_attributes(shapes.IncidentAccount, account, held=account.paused),
         "timeline": entries,
     }
 

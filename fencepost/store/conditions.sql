@@ -128,6 +128,11 @@ CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN
 -- name: is_active
 s.state = 'active' AND s.removed_at IS NULL
 
+-- name: follows_endpoint_health
+-- Whether its retries wait while the endpoint is down or rests, and come early once it is back.
+-- The view webhook_down_endpoints has the same rule.
+s.retry_preset = 'three-days'
+
 -- name: is_tenant_paused
 -- Of tenant n. Removing a tenant ends its pause.
 n.paused_reason IS NOT NULL
@@ -166,6 +171,10 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
 -- Incident.is_excused, in SQL.
 ((i.excused_at >= i.last_failure_at) IS TRUE)
 
+-- name: whose_outage
+-- Incident.whose, also for the failures that were taken off its record.
+CASE WHEN {is_excused} THEN 'ours' ELSE i.whose END
+
 -- name: has_lasted_enough_to_report
 -- Whether incident i of subscription s has lasted long enough to report. Withdrawn failures do not count.
 -- Paused subscriptions and tenants are excluded, because the pause is reported instead.
@@ -183,14 +192,8 @@ AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL
          WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 AND (SELECT true FROM webhook_releases r
       WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
--- A relapse is normally reported immediately.
--- If other endpoints do not respond either, first wait to see whether the outage is on our side.
-AND CASE WHEN i.relapses > 0 AND i.status IS NULL AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')
-         THEN (SELECT max(r.answered_at) FROM webhook_routes r) > i.failing_since
-              OR NOT EXISTS (SELECT FROM webhook_incidents o
-                              WHERE o.closed_at IS NULL AND o.id <> i.id
-                                AND o.status IS NULL AND o.failing_since IS NOT NULL)
-         ELSE true END
+-- A relapse is reported at once, unless the next minutes may show that the outage is ours.
+AND (i.relapses > 0 AND i.whose <> 'theirs' AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')) IS NOT TRUE
 AND (SELECT {is_type_on_hold(d.event_type)}
             OR (d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until)
        FROM webhook_deliveries d

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final
 
-from fencepost.events import TENANT_WILDCARD
+from fencepost.events import TENANT_WILDCARD, is_own_type
 from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
@@ -19,7 +19,12 @@ from fencepost.subscriptions.conventions import (
     DEFAULT_SIGNATURE_HEADER,
     InstallationConventions,
 )
-from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.options import (
+    BACKOFF_FIELDS,
+    OPTIONS_BY_NAME,
+    SubscriptionOptions,
+    follows_endpoint_health,
+)
 
 _OPTIONS: Final = {
     name: option
@@ -35,8 +40,8 @@ def for_new(fields: Mapping[str, Any], conventions: InstallationConventions) -> 
     for name, option in _OPTIONS.items():
         is_exempt = any(map(fields.get, option.unless)) or (is_service and option.not_for_chat)
         defaults[name] = option.default if is_exempt else getattr(conventions, name)
-    is_three_days = fields.get("retry_preset", defaults["retry_preset"]) == "three-days"
-    statuses = defaults["retry_statuses"] if is_three_days else ()
+    preset = fields.get("retry_preset", defaults["retry_preset"])
+    statuses = defaults["retry_statuses"] if follows_endpoint_health(preset) else ()
     defaults["retry_statuses"] = tuple(each for each in statuses if not _names_status(fields, each))
     return defaults
 
@@ -200,4 +205,4 @@ def _is_alert(fields: Mapping[str, Any]) -> bool:
     types = fields.get("event_types")
     if fields.get("tenant") not in (None, TENANT_WILDCARD) or not isinstance(types, list | tuple):
         return False
-    return all(str(each).startswith("fencepost.") for each in types)
+    return all(is_own_type(str(each)) for each in types)

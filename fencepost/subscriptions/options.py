@@ -528,3 +528,8 @@ def required_worker_revision(options: SubscriptionOptions) -> str | None:
         if option.since and getattr(options, name) != option.default
     ]
     return max(revisions, default=None)
+
+
+def follows_endpoint_health(retry_preset: object) -> bool:
+    """Return whether retries follow the endpoint's state. ``conditions.sql`` has the same rule."""
+    return retry_preset == "three-days"

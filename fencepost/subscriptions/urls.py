@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
@@ -106,6 +107,21 @@ def check_url(text: object, rules: EndpointEgressRules) -> ValidatedUrl:
             f"port {port} belongs to another service, not to a webhook receiver"
         )
     return _build_validated_url(parsed, scheme, host, port)
+
+
+def explain_ban_by_settings(text: str, rules: EndpointEgressRules) -> str | None:
+    """Name the setting that a refused URL needs, or return None if no setting would help."""
+    networks = (*rules.allow_networks, ip_network("0.0.0.0/0"), ip_network("::/0"))
+    open_rules = replace(rules, allow_http=True, allow_networks=networks)
+    return None if _find_fault(text, open_rules) else _find_fault(text, rules)
+
+
+def _find_fault(text: str, rules: EndpointEgressRules) -> str | None:
+    try:
+        check_url(text, replace(rules, is_discreet=False))
+    except InvalidInputError as error:
+        return str(error)
+    return None
 
 
 def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:

@@ -53,7 +53,8 @@ CREATE TABLE webhook_incidents (
     rests_since timestamp with time zone,
     rests_until timestamp with time zone,
     edited_at timestamp with time zone,
-    excused_at timestamp with time zone
+    excused_at timestamp with time zone,
+    whose text DEFAULT 'theirs'::text NOT NULL
 )
 WITH (fillfactor='50', autovacuum_vacuum_scale_factor='0.05');
 ALTER TABLE ONLY webhook_incidents
@@ -66,7 +67,7 @@ CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subsc
 CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
-GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, before_streak, down_since, probed_at, probe_id, probes, rests_since, rests_until, edited_at, excused_at)
+GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, before_streak, down_since, probed_at, probe_id, probes, rests_since, rests_until, edited_at, excused_at, whose)
     ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -121,7 +122,8 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     rests_since,
     rests_until,
     edited_at,
-    excused_at
+    excused_at,
+    whose
    FROM webhook_incidents i
   WHERE (tenant = fencepost_tenant());
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incidents TO fencepost_tenant;
@@ -436,14 +438,15 @@ CREATE TABLE webhook_alerts (
     since timestamp with time zone NOT NULL,
     seen_at timestamp with time zone NOT NULL,
     opened_at timestamp with time zone,
-    closed_at timestamp with time zone
+    closed_at timestamp with time zone,
+    closed_because text
 );
 ALTER TABLE ONLY webhook_alerts
     ADD CONSTRAINT webhook_alerts_pkey PRIMARY KEY (id);
 CREATE UNIQUE INDEX webhook_alerts_once ON webhook_alerts USING btree (kind, subscription_id) WHERE (closed_at IS NULL);
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_alerts TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_alerts TO fencepost_dashboard;
-GRANT UPDATE (value, note, seen_at, opened_at, closed_at)
+GRANT UPDATE (value, note, seen_at, opened_at, closed_at, closed_because)
     ON TABLE webhook_alerts TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -459,7 +462,8 @@ CREATE VIEW public_fencepost_tenant.webhook_alerts AS
         CASE
             WHEN (r.kind = 'subscription.paused'::text) THEN fencepost_pause_reason(s.id, r.note)
             ELSE r.note
-        END AS note
+        END AS note,
+    r.closed_because
    FROM (webhook_alerts r
      JOIN public_fencepost_tenant.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.since >= s.tenant_since)))));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_alerts TO fencepost_tenant;

@@ -188,3 +188,12 @@ def test_search_says_when_it_may_have_left_events_out(fencepost):
     assert fencepost.run("search", "user:1234").stderr == ""
     fencepost.run("publish", "--ndjson", "-", stdin=line * 2)
     assert "There may be more" in fencepost.run("search", "user:1234", "--json").stderr
+
+
+def test_search_shows_what_became_of_an_event(fencepost, records):
+    (id_,) = records.deliveries(records.subscription("shop").id)
+    records.send(id_, 404)
+    for text in (id_, records.value("SELECT event_id FROM webhook_deliveries")):
+        assert "DLQ 404" in fencepost.run("search", text).stdout
+    waiting = fencepost.run("publish", "a.b", "--data", "{}").stdout.strip()
+    assert "no delivery" in fencepost.run("search", waiting).stdout

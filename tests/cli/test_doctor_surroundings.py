@@ -9,8 +9,10 @@ import psycopg
 import pytest
 from psycopg import Connection
 
+from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.installation import checks
+from support import transitions
 from support.commands import Commands, findings, make_healthy
 from support.factories import make_deliveries, make_subscription
 
@@ -85,13 +87,11 @@ def test_replica_that_is_unreachable_or_no_standby_is_a_warning(
         assert found.startswith(f"warning  replica: exports are read from the primary: {why}")
 
 
-def fail(conn: Connection[Any], error: str | None, status: int | None = None) -> None:
-    """Create a delivery with this last error and status."""
-    (delivery_id,) = make_deliveries(conn, make_subscription(conn, name=f"to {error}"))
-    conn.execute(
-        "UPDATE webhook_deliveries SET last_error = %s, last_status = %s WHERE id = %s",
-        (error, status, delivery_id),
-    )
+def fail(conn: Connection[Any], error: str, status: int | None = None) -> None:
+    """Fail a new subscription's first attempt with this error and status."""
+    ids = make_deliveries(conn, make_subscription(conn, name=f"to {error}"))
+    transitions.fail(conn, ids, error=ErrorClass(error), status=status)
+    transitions.track(conn)
 
 
 def test_blocked_egress_is_distinguished_from_one_failing_receiver(
@@ -102,9 +102,9 @@ def test_blocked_egress_is_distinguished_from_one_failing_receiver(
         return [line for line in found if " egress: " in line]
 
     assert of_egress() == []
-    fail(owner, "dns")
+    fail(owner, "reset")
     (found,) = of_egress()
-    assert "no receiver has answered within the last hour; requests fail with: dns" in found
+    assert "requests fail with: reset. Nothing shows yet whether the fault is" in found
     fail(owner, "http_5xx", 500)
     assert of_egress() == []
     fail(owner, "address_forbidden")
@@ -122,10 +122,18 @@ def test_an_old_answer_is_no_evidence_that_receivers_answer(fencepost, owner):
     owner.execute("UPDATE webhook_deliveries SET updated_at = now() - interval '11 minutes'")
     assert of_egress() == []
     fail(owner, "connect")
-    assert of_egress() == ["warning egress: no receiver has answered"]
+    assert of_egress() == ["warning egress: requests fail with: connect."]
     (id_,) = make_deliveries(owner, make_subscription(owner))
     record_release_reasons(owner, [ReleasedDelivery(id_, "local_error", "the proxy is down")])
     assert of_egress() == ["problem egress: no receiver answers, because"]
+
+
+def test_an_endpoint_that_was_paused_for_failing_is_not_simply_to_be_resumed(fencepost, owner):
+    stop = {"state": "paused", "paused_reason": "failing", "stop_cause": "failing"}
+    make_subscription(owner, **stop)
+    found = " ".join(findings(fencepost))
+    assert "1 is paused because the endpoint kept failing" in found
+    assert "resume it" not in found
 
 
 def test_blocked_endpoints_of_tenants_are_reported_with_their_setting(fencepost, owner):
@@ -133,7 +141,7 @@ def test_blocked_endpoints_of_tenants_are_reported_with_their_setting(fencepost,
     owner.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
     found = findings(fencepost, tenant_allow_networks=None)
     named = [line.split()[1] for line in found if "FENCEPOST_TENANT_ALLOW_NETWORKS" in line]
-    assert named == ["egress:", "tenants:"]
+    assert named == ["egress:", "subscriptions:", "tenants:"]
 
 
 def test_newer_schema_is_a_warning_if_compatible_and_else_a_problem(

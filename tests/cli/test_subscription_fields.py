@@ -156,3 +156,10 @@ def test_setting_a_tenant_checks_the_stored_token_url(fencepost, tmp_path, more)
     refused = fencepost.run(*edit, status=2, tenant_allow_networks="127.0.0.1/32")
     assert "token_url" in refused.stderr
     fencepost.run(*edit)
+
+
+def test_an_edit_that_changes_nothing_says_so(fencepost):
+    fencepost.run("subscription", "add", "shop", URL, "--retry-status", "404")
+    clear = ("subscription", "edit", "shop", "--clear", "retry-statuses")
+    assert fencepost.run(*clear).stdout == "shop is changed.\n"
+    assert fencepost.run(*clear).stdout == "shop is unchanged: it had these values.\n"

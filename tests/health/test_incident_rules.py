@@ -10,7 +10,6 @@ import pytest
 from fencepost.health.incidents import (
     MAX_RELAPSES_IN_HISTORY,
     AttemptOutcome,
-    MinuteOutcomeCounts,
     SubscriptionSnapshot,
     apply_attempt_outcomes,
 )
@@ -35,11 +34,9 @@ def successes(*times, count=1):
     return [AttemptOutcome(SUB, at(each), count, None) for each in times]
 
 
-def play(outcomes, now, endpoint=SubscriptionSnapshot(SUB), current=None, earlier=()):  # noqa: B008 - immutable
+def play(outcomes, now, endpoint=SubscriptionSnapshot(SUB), current=None):  # noqa: B008 - immutable
     ordered = sorted(outcomes, key=lambda each: each.at)
-    return apply_attempt_outcomes(
-        current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4(), earlier=earlier
-    )
+    return apply_attempt_outcomes(current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4())
 
 
 def incidents(outcomes, now):
@@ -76,13 +73,21 @@ def test_an_incident_begins_with_its_own_first_failure():
     assert incident.began_at == at(400)
 
 
-@pytest.mark.parametrize(("delivered", "down_since"), [(0, at(120)), (1, None)])
-def test_bad_events_make_no_endpoint_down_that_has_a_recent_success(delivered, down_since):
+@pytest.mark.parametrize(("is_bad", "down_since"), [(False, at(120)), (True, None)])
+def test_bad_events_make_no_endpoint_down_that_has_a_recent_success(is_bad, down_since):
     new_events = [each._replace(is_first=True) for each in failures(120, 121, 122)]
-    retries = [each._replace(tried_since=at(-DAY)) for each in failures(200)]
-    earlier = [MinuteOutcomeCounts(int(START.timestamp()), 0, delivered, 0)]
-    (record,) = play(new_events + retries, 200, earlier=earlier)
+    retries = [each._replace(is_bad=is_bad) for each in failures(200)]
+    (record,) = play(new_events + retries, 200)
     assert record.down_since == down_since
+
+
+def test_an_events_own_failures_neither_open_an_incident_nor_begin_the_next():
+    own = [each._replace(excused_by=at(0)) for each in failures(*range(10, DAY, 3600))]
+    (record,) = play(own, DAY)
+    assert (record.opened_at, record.health, record.closed_at) == (None, "healthy", None)
+    assert incidents(own + failures(DAY), DAY) == []
+    (incident,) = incidents(own + failures(DAY, DAY + 60), DAY + 60)
+    assert incident.began_at == at(DAY)
 
 
 def test_flapping_is_one_incident_with_a_bounded_history():

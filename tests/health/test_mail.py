@@ -366,7 +366,7 @@ def test_message_doubts_our_side_if_the_other_endpoint_failed_first(db, at, inbo
     at(HOUR)
     exhaust(db, erp)
     assert at(2 * HOUR) == missed("1 event")
-    assert "may be on our side" in last_text(inbox)
+    assert "cannot rule out a fault of our own" in last_text(inbox)
 
 
 def test_dead_letter_waits_for_a_worker_with_a_mail_server(db, db_url, keyring, at, erp):
@@ -396,14 +396,21 @@ def test_message_doubts_our_side_if_no_endpoint_answers(
     for n in range(failures):
         pass_time(db, n * 2 * MINUTE)
         exhaust(db, erp)
-    proxy_503 = {"status": None, "error": ErrorClass.CONNECT, "detail": {"proxy": True}}
+    silence = {"status": None, "error": ErrorClass.CONNECT}
     for n in range(others):
         pass_time(db, (3 + n) * MINUTE)
-        how = {"status": status} if n and status else proxy_503
-        fail(db, make_deliveries(db, make_subscription(db, tenant=f"t{n}")), **how)
+        how = {"status": status} if n and status else silence
+        fail(
+            db,
+            make_deliveries(
+                db, make_subscription(db, tenant=f"t{n}", endpoint_origin=f"https://h{n}.test")
+            ),
+            **how,
+        )
     assert len(at(HOUR)) == 1
     assert ("may be on our side" in last_text(inbox)) == may_be_ours
     assert ("firewall" in last_text(inbox)) == (failures == 2 and not may_be_ours)
+    assert ("cannot rule out" in last_text(inbox)) == (others == 0)
 
 
 def test_message_names_its_tenant(db, at, inbox):

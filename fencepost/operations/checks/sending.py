@@ -7,11 +7,10 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.deliveries.reasons import REASON_BY_CODE
+from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, REASON_BY_CODE, Whose
 from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.errors import InvalidInputError
 from fencepost.health.diagnosis import is_wait_too_long
-from fencepost.health.routes import UNANSWERED_ERRORS, RouteName
 from fencepost.models import ErrorClass
 from fencepost.operations.checks.findings import (
     MAX_NAMES_PER_FINDING,
@@ -72,30 +71,25 @@ def _check_receivers_answer(
 ) -> Iterator[DoctorFinding]:
     answered_at = max((each.latest_at for each in outcomes if each.error is None), default=None)
     silence = status.age_of(answered_at)
-    errors = [
-        each.error
-        for each in outcomes
-        if each.error in UNANSWERED_ERRORS and (answered_at is None or each.latest_at > answered_at)
-    ]
     is_ours = any(each.failing_since for each in status.routes) or (
         REASON_BY_CODE[ErrorClass.LOCAL_ERROR] in status.survey.problems_by_reason()
     )
     is_recent = answered_at is not None and not is_wait_too_long(silence)
-    since = f"for {format_duration(silence * 1000)}" if answered_at else "within the last hour"
     fix = "check DNS, firewall and proxy on the workers' hosts"
-    test_first = f"send a test to another customer; if that fails too, {fix}"
+    whose = status.survey.whose
     if is_ours:
         whom = "some receivers do not answer" if is_recent else "no receiver answers"
         yield problem("egress", f"{whom}, because our requests cannot leave", fix)
-    elif status.suspect_routes:
-        suspects = " or ".join(RouteName(each.name).in_words for each in status.suspect_routes)
-        message = f"several customers have stopped answering, so {suspects} may be down"
-        yield problem("egress", message, test_first)
+    elif doubt := DOUBT_BY_WHOSE.get(whose):
+        report = warning if whose is Whose.UNKNOWN else problem
+        doubted = (each for each in status.survey.found.values() if each.whose == whose)
+        errors = sorted({one.reason.code for each in doubted for one in each.problems})
+        message = f"requests fail with: {', '.join(errors)}. {doubt}"
+        yield report(
+            "egress", message, f"send a test to another customer; if that fails too, {fix}"
+        )
     elif is_recent:
         yield ok("egress", "receivers answer")
-    elif errors:
-        message = f"no receiver has answered {since}; requests fail with: {', '.join(errors)}"
-        yield warning("egress", message, test_first)
 
 
 def check_delivery_health(
@@ -121,21 +115,27 @@ def check_delivery_health(
         message = f"{names}{others}: {first.detail}{example_hint}"
         yield report("subscriptions", message, reason.advice_for_operator)
     if with_pauses:
-        for code in ("paused", "tenant_paused"):
-            if count := getattr(totals, code):
-                reason = REASON_BY_CODE[code]
-                verb = "is" if count == 1 else "are"
-                message = (
-                    f"{count:,} {verb} paused: {reason.detail} (see: fencepost subscription list)"
-                )
-                yield warning("subscriptions", message, reason.advice)
-        if totals.gone:
-            verb = "is" if totals.gone == 1 else "are"
-            message = f"{totals.gone:,} {verb} off after a 410 (see: fencepost subscription list)"
-            advice = "turn on what should get events, and remove the rest"
-            yield warning("subscriptions", message, advice)
+        yield from _check_stops(totals)
     if not survey.found:
         yield ok("subscriptions", "none is failing or late")
+
+
+def _check_stops(totals: diagnoses.SubscriptionPauseCounts) -> Iterator[DoctorFinding]:
+    paused, tenant_paused = REASON_BY_CODE["paused"], REASON_BY_CODE["tenant_paused"]
+    for count, state, advice in (
+        (totals.paused - totals.failing, f"paused: {paused.detail}", paused.advice),
+        (
+            totals.failing,
+            "paused because the endpoint kept failing, or answered 410",
+            "send a test; if that fails too, ask the customer or remove the subscription",
+        ),
+        (totals.tenant_paused, f"paused: {tenant_paused.detail}", tenant_paused.advice),
+        (totals.gone, "off after a 410", "turn on what should get events, and remove the rest"),
+    ):
+        if count:
+            verb = "is" if count == 1 else "are"
+            message = f"{count:,} {verb} {state} (see: fencepost subscription list)"
+            yield warning("subscriptions", message, advice)
 
 
 def check_retry_statuses(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:

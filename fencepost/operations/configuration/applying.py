@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.events import TENANT_WILDCARD, check_tenant_id
+from fencepost.events import TENANT_WILDCARD, check_tenant_id, is_own_type
 from fencepost.models import Subscription
 from fencepost.operations.configuration.imported import ImportedSubscriptions, check_import_ids
 from fencepost.operations.configuration.reading import (
@@ -107,7 +107,7 @@ class _SecretWithMask:
 
 def section_for_subscription(patterns: Iterable[str]) -> str:
     """Return the file's section for a subscription with these event types."""
-    return "alerts" if all(each.startswith("fencepost.") for each in patterns) else "subscriptions"
+    return "alerts" if all(map(is_own_type, patterns)) else "subscriptions"
 
 
 def precheck_filters_and_transforms(file: ConfigFile) -> None:

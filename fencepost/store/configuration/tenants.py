@@ -22,6 +22,7 @@ from fencepost.models import (
     MAX_ROWS_COUNTED,
     MAX_TENANT_CONTACTS,
     MAX_TENANT_FEATURES,
+    UNEXPLAINED_PAUSE_REASON,
     Tenant,
     TenantHealthStats,
 )
@@ -198,7 +199,7 @@ def pause_tenant(
 ) -> Tenant:
     """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
     # The tenant sees the reason, so the default does not name the operator.
-    why = validate_action_reason(reason) or "paused by an operator"
+    why = validate_action_reason(reason) or UNEXPLAINED_PAUSE_REASON
     current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is not None:
         return current

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from fencepost.events import is_own_type
 from fencepost.store.configuration.event_types import list_catalogue_entries
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column
@@ -25,7 +26,7 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
     There are no warnings if the catalogue has no described event type.
     """
     checked_patterns = [
-        pattern for pattern in patterns if pattern != "*" and not pattern.startswith("fencepost.")
+        pattern for pattern in patterns if pattern != "*" and not is_own_type(pattern)
     ]
     # A connection that is bound to a tenant sees only the event types that were added to the
     # catalogue, not those that were merely published.

@@ -14,11 +14,11 @@ from fencepost.health.account_summaries import Lack, Tally
 from fencepost.health.incidents import Incident
 from fencepost.store.health import account_conditions as conditions
 from fencepost.store.health import accounts
-from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all
 
 _SQL = load_named_statements("health/account_summaries.sql")
-_ALL_DELIVERIES: Final = {"until": None, "for_customer": False}
+_ALL_DELIVERIES: Final[dict[str, Any]] = {"until": None, "for_customer": False}
 MAX_COUNTED_IN_LIST: Final = 1_000
 MAX_TALLIES: Final = 5_000
 
@@ -30,14 +30,18 @@ def count_lacks(
 
     Also return when the trouble began, for those whose endpoint has ever been off.
     """
-    subs = encode_uuid_array({each.subscription_id for each in incidents})
-    params = {**_ALL_DELIVERIES, "subs": subs, "maximum": MAX_COUNTED_IN_LIST}
+    params = _ALL_DELIVERIES | {
+        "incidents": encode_uuid_array(each.id for each in incidents),
+        "subs": encode_uuid_array(each.subscription_id for each in incidents),
+        "starts": encode_timestamp_array(each.began_at for each in incidents),
+        "maximum": MAX_COUNTED_IN_LIST,
+    }
     query = conditions.count_statement(_SQL.count_missing_deliveries, conditions.LACKING)
-    rows = {sub: row for sub, *row in conn.execute(query, params)}
+    rows = {id_: row for id_, *row in conn.execute(query, params)}
     lacks = {}
     starts = {}
     for incident in incidents:
-        *counts, was_off = rows[incident.subscription_id]
+        *counts, was_off = rows[incident.id]
         lack = Lack(*counts)
         if not any(lack):
             lack = lack._replace(is_cut=accounts.awaits_fan_out(conn, incident))

@@ -49,16 +49,19 @@ def count_lacking_deliveries(
     subscription had its tenant, as a tenant's own connection does anyway.
     """
     params = {"until": until, "for_customer": for_customer, "maximum": maximum + 1}
-    return _count_places(conn, conditions.LACKING, subs, params)
+    return _count_places(conn, conditions.LACKING, subs, params | {"older_than": None})
 
 
 def _count_places(
     conn: Connection[Any], parts: tuple[str, ...], subs: Collection[UUID], params: dict[str, Any]
 ) -> dict[UUID, Account]:
     query = conditions.count_statement(_SQL.count_deliveries_by_place, parts)
+    accounts = dict.fromkeys(subs, Account())
     with conn.cursor(row_factory=dict_row) as cur:
-        rows = cur.execute(query, params | {"subs": encode_uuid_array(subs)})
-        return {row.pop("id"): Account(**row) for row in rows}
+        for row in cur.execute(query, params | {"subs": encode_uuid_array(subs)}):
+            id_, is_older = row.pop("id"), row.pop("is_older")
+            accounts[id_] += Account(older=(Account(**row),)) if is_older else Account(**row)
+    return accounts
 
 
 def read_trouble_since(conn: Connection[Any], incident: Incident) -> datetime:
@@ -186,18 +189,18 @@ def _read_parts(
     sub = incident.subscription_id
     params = conditions.incident_params(incident.id, incident.span)
     params |= {"sub": sub, "until": until, "for_customer": for_customer, "maximum": MAX_COUNTED + 1}
-    account = _count_places(conn, parts, [sub], params)[sub]
+    account = _count_places(conn, parts, [sub], params | {"older_than": incident.began_at})[sub]
     if incident.settled_at and incident.ended_by != IncidentEnd.REMOVED:
         periods = tuple(each._replace(is_settled=True) for each in periods)
     in_place = partial(
         conditions.list_condition, incident.id, None, is_indexed=False, has_span=True
     )
     rows = conn.execute(_READ_DISCARDS, params).fetchall()
-    if account.discarded and not (rows or for_customer):
+    if account.with_older.discarded and not (rows or for_customer):
         is_discarded = in_place(Place.DISCARDED)
         query = sql.SQL(_SQL.read_discards_from_trail).format(is_discarded=is_discarded)
         rows += conn.execute(query, params)
-    if account.erased:
+    if account.with_older.erased:
         events = sql.SQL(_SQL.erased_events_with_delivery_subquery).format(
             is_erased=in_place(Place.ERASED)
         )

@@ -1,6 +1,7 @@
 -- The account of an endpoint's events (health/account.py). Its counts and its lists are built from the same fragments.
 --
 -- An endpoint's missing deliveries belong to no single incident: all that are missing now count, however old.
+-- Those that had died before an incident began are counted apart, as "older".
 -- An incident adds its history: the deliveries that arrived late or were discarded since it began.
 --
 -- In a fragment, d is a delivery and {sub} the id of its subscription. {i[column]} reads a column of the incident.
@@ -116,7 +117,8 @@ d.id = ANY (ARRAY({ids}))
 SELECT o.id, c.*
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
-       SELECT count(*) FILTER (WHERE d.place = 'arrived') AS arrived,
+       SELECT (d.dead_at < %(older_than)s) IS TRUE AS is_older,
+              count(*) FILTER (WHERE d.place = 'arrived') AS arrived,
               count(*) FILTER (WHERE d.place = 'waiting') AS waiting,
               count(*) FILTER (WHERE d.place = 'held') AS paused,
               count(*) FILTER (WHERE d.place = 'dead') AS dead,
@@ -129,11 +131,13 @@ SELECT o.id, c.*
               count(*) FILTER (WHERE (d.is_on_hold OR d.awaits_probe)
                                  AND d.place IN ('waiting', 'held', 'dead')) AS staying,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
-              min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_paused_at
+              min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_paused_at,
+              max(d.dead_at) FILTER (WHERE d.place IS NOT NULL AND d.discarded_at IS NULL) AS dead_at
          FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
                       {is_on_hold} AS is_on_hold,
                       d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe
-                 FROM ({rows}) d OFFSET 0) d) c
+                 FROM ({rows}) d OFFSET 0) d
+        GROUP BY 1) c
 
 -- name: has_missing_deliveries
 -- Whether an incident of the subscription still has deliveries to wait for.

@@ -29,11 +29,13 @@ HAVING count(*) FILTER (WHERE d.counts AND s.removed_at IS NULL) >= %(least)s
 
 -- name: subscriptions_with_local_errors
 -- The subscriptions whose requests fail inside the worker. They raise deliveries.blocked, so other rules skip them.
--- The list is empty while the calling rule's alert is open, so that the alert is not wrongly announced as resolved.
 SELECT r.subscription_id FROM webhook_releases r
- WHERE r.reason = 'local_error' AND r.due_at > (SELECT fencepost_now() - %(late)s)
-   AND NOT EXISTS (SELECT FROM webhook_alerts a
-                    WHERE a.kind = %(kind)s AND a.closed_at IS NULL AND a.opened_at IS NOT NULL)
+ WHERE r.reason IN ('local_error', 'url_forbidden') AND r.due_at > (SELECT fencepost_now() - %(late)s)
+   AND {may_skip}
+
+-- name: may_skip
+-- A rule skips nothing while its alert is open, so that the alert is not wrongly announced as resolved.
+NOT EXISTS (SELECT FROM webhook_alerts a WHERE a.kind = %(kind)s AND a.closed_at IS NULL AND a.opened_at IS NOT NULL)
 
 -- name: is_local_outage
 -- Whether many subscriptions have local errors, and no attempt has had another outcome for a minute.
@@ -63,7 +65,7 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
 -- name: check_queue_old
 -- The age of the oldest event that awaits fan-out, or of the oldest due delivery in a live lane.
 -- Replays, paused subscriptions and paused tenants wait on purpose, so they do not count.
--- Nor do an ordered subscription's deliveries that wait behind an event on hold.
+-- Nor do an ordered subscription's deliveries that wait behind an event on hold, or one that has an incident.
 -- A skip scan finds the first delivery of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -99,6 +101,7 @@ oldest AS (
              WHERE f.lane = 0 AND f.at < (SELECT now FROM t)
                AND NOT {has_paused_tenant}
                AND (s.ordered AND ({is_head_on_hold(s.id)})) IS NOT TRUE
+               AND NOT (s.ordered AND s.id IN (SELECT i.subscription_id FROM webhook_open_incidents i) AND {may_skip})
                AND s.id NOT IN ({subscriptions_with_local_errors}) AND NOT ({is_local_outage})),
            %(oldest_event_at)s::timestamptz) AS at
 )
@@ -208,7 +211,7 @@ passed AS (
 ),
 over AS (
     UPDATE webhook_alerts a
-       SET closed_at = t.now
+       SET closed_at = t.now, closed_because = {why_unresolved}
       FROM rule r CROSS JOIN t
      WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND r.kind = a.kind AND t.now - a.seen_at >= r.closes_after
        AND (a.kind, a.subscription_id) NOT IN (SELECT w.kind, w.subscription_id FROM wrong w)
@@ -222,12 +225,29 @@ SELECT {alert_columns}
   LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
  ORDER BY a.id
 
+-- name: why_unresolved
+-- Why events still cannot leave as alert a closes, or NULL.
+-- Short of a stop, the alert of an incident that has not recovered closes only if its failures were withdrawn.
+CASE WHEN (SELECT s.removed_at IS NOT NULL OR {is_sending_paused} FROM webhook_subscriptions s
+            WHERE s.id = a.subscription_id) THEN 'stop'
+     WHEN a.kind = 'subscription.failing'
+          AND (SELECT true FROM webhook_open_incidents i
+                WHERE i.subscription_id = a.subscription_id AND i.began_at <= a.opened_at) THEN 'ours'
+     WHEN '%%' = ANY (webhook_held_types())
+          OR EXISTS (SELECT FROM webhook_routes o WHERE o.failing_since IS NOT NULL)
+          OR EXISTS (SELECT FROM webhook_releases h WHERE h.reason = 'local_error' AND h.due_at > t.now) THEN 'blocked' END
+
 -- name: alert_columns
+-- A worker of 0.7.0 stores no closed_because.
 a.id, a.kind, nullif(a.subscription_id, {all_subscriptions_id}) AS subscription_id,
 s.name AS subscription, a.value, a.note, a.since,
 a.opened_at, a.closed_at, s.tenant,
 a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
-(coalesce(s.removed_at, CASE WHEN s.state = 'paused' THEN s.paused_at END) <= a.closed_at) IS TRUE AS is_closed_by_stop,
+CASE WHEN coalesce(s.removed_at, CASE WHEN s.state = 'paused' THEN s.paused_at END) <= a.closed_at THEN 'stop'
+     ELSE a.closed_because END AS closed_because,
+coalesce((SELECT {whose_outage} FROM webhook_incidents i
+           WHERE a.kind = 'subscription.failing' AND a.closed_at IS NULL
+             AND i.subscription_id = a.subscription_id AND i.closed_at IS NULL), 'theirs') AS whose,
 (SELECT i.id FROM webhook_incidents i
   WHERE i.subscription_id = a.subscription_id AND i.opened_at IS NOT NULL
     AND i.began_at <= a.opened_at AND coalesce(i.closed_at, 'infinity') >= a.since

@@ -77,12 +77,18 @@ class ReleasedDelivery(NamedTuple):
 
 
 class SubscriptionPauseCounts(NamedTuple):
-    """How many subscriptions exist, are paused, are paused by their tenant, or off by a 410."""
+    """How many subscriptions exist, and how many are stopped in each way.
+
+    Attributes:
+        gone: those that a 410 has turned off.
+        failing: those of the ``paused`` that a worker has paused.
+    """
 
     total: int
     paused: int
     tenant_paused: int
     gone: int
+    failing: int
 
 
 def diagnose_subscriptions(

@@ -29,7 +29,7 @@ SELECT s.id, s.name, s.tenant,
 -- The current incident, chosen as in read_pauses_and_incidents, of each unhealthy subscription.
 -- Skips paused subscriptions, and those that list_possibly_delayed_subscriptions returned as possibly delayed.
 SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id,
-       i.health, i.cause, i.status, i.began_at, i.opened_at,
+       i.health, i.cause, i.status, i.whose, i.began_at, i.opened_at,
        i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
@@ -57,7 +57,7 @@ UNION ALL
 -- name: incident_health_columns
 i.health, CASE WHEN i.opened_at IS NOT NULL THEN i.id END, i.cause,
 CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END,
-i.last_failure_id, i.failed, i.delivered, i.dead, i.status
+i.last_failure_id, i.failed, i.delivered, i.dead, i.status, i.whose
 
 -- name: is_incident_unhealthy
 (i.closed_at IS NULL OR i.settled_at IS NULL) AND i.health <> 'healthy'
@@ -256,14 +256,15 @@ SELECT s.id, s.name FROM webhook_subscriptions s
 SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 
 -- name: count_total_and_paused
--- Count all subscriptions, those that are paused themselves,
--- those whose tenant is paused, and those that a 410 turned off.
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NOT NULL AND s.stop_cause = 'gone' AND s.removed_at IS NULL) AS gone,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
            AND NOT {has_paused_tenant}) AS paused,
+       (SELECT count(*) FROM webhook_subscriptions s
+         WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
+           AND NOT {has_paused_tenant} AND s.stop_cause IN ('failing', 'gone')) AS failing,
        (SELECT count(*)
           FROM webhook_tenants n
          CROSS JOIN LATERAL (

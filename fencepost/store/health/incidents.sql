@@ -34,9 +34,17 @@ i.settled_at IS NOT NULL
 -- name: is_stalled
 -- A subscription's unsettled incidents all lack the same events, so only the newest is listed.
 i.settled_at IS NULL AND (i.recovered_at IS NOT NULL OR i.paused_at IS NOT NULL)
-AND (SELECT s.removed_at IS NULL AND s.off_at IS NULL FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
+AND (SELECT s.removed_at IS NULL AND s.off_at IS NULL
+            AND (i.paused_at IS NOT NULL OR s.off_periods IS NOT NULL OR {lacks_more_than_older})
+       FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 AND (SELECT true FROM webhook_incidents n
       WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1) IS NULL
+
+-- name: lacks_more_than_older
+(SELECT true FROM webhook_deliveries d WHERE d.subscription_id = s.id AND {is_waiting} LIMIT 1)
+OR (SELECT true FROM webhook_deliveries d
+     WHERE d.subscription_id = s.id AND d.dead_at >= i.began_at AND (d.discarded_at IS NULL) IS TRUE
+     ORDER BY d.dead_at LIMIT 1)
 
 -- name: count_open
 -- Not from webhook_open_incidents: a tenant's view of that would read every tenant's open incidents.

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
 from fencepost.deliveries.reasons import RECEIVER_FAULT_CODES
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
@@ -22,7 +23,6 @@ from fencepost.health.incidents import HistoryStepKind, IncidentHistoryStep, Pau
 from fencepost.health.messages import (
     DEAD_LETTERS_NOTE,
     MailItem,
-    describe_failure,
     mail_topic_for_notice,
     notice_to_mail_item,
 )
@@ -34,7 +34,6 @@ from fencepost.health.notices import (
     NOTICE_DAYS_BEFORE_CERT_EXPIRY,
     EndpointNotice,
 )
-from fencepost.health.routes import ERRORS_THAT_MAY_BE_OURS
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION
 from fencepost.producer import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_internal_events
@@ -55,7 +54,6 @@ _NOTICE_CLAIM_PARAMS: Final = {
     "mail_after": MAIL_DEAD_LETTERS_AFTER,
     "mail_every": MAIL_DEAD_LETTERS_EVERY,
     "causes": RECEIVER_FAULT_CODES,
-    "unanswered": ERRORS_THAT_MAY_BE_OURS,
     "max_told": MAX_RECIPIENT_ENDPOINTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),
@@ -200,10 +198,11 @@ def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[
         _SQL.read_last_failures, _NOTICE_CLAIM_PARAMS | {"ids": encode_uuid_array(ids)}
     )
     return {
-        id_: describe_failure(status, error, message, may_be_ours=may_be_ours)
+        id_: f"{describe_attempt_outcome(status, error)}."
+        f" {suggest_fix_for_failure(status, error, message, whose=whose)}"
         + (f" {DOWN_NOTE}" if is_down else "")
         + (f" {DEAD_LETTERS_NOTE}" if has_dead_letters else "")
-        for id_, status, error, may_be_ours, is_down, has_dead_letters, message in rows
+        for id_, status, error, whose, is_down, has_dead_letters, message in rows
     }
 
 

@@ -119,8 +119,8 @@ due AS MATERIALIZED (
 ),
 untold AS MATERIALIZED (
     SELECT {endpoint_columns}, 'dead_letters' AS kind, 'failing' AS reason, dead.*,
-           (SELECT {may_be_our_failure} FROM webhook_incidents i
-             WHERE i.subscription_id = s.id AND i.closed_at IS NULL) IS TRUE AS may_be_ours
+           coalesce((SELECT i.whose FROM webhook_incidents i
+                      WHERE i.subscription_id = s.id AND i.closed_at IS NULL), 'theirs') AS whose
       FROM due
       JOIN webhook_subscriptions s ON s.tenant = due.tenant AND s.removed_at IS NULL
      CROSS JOIN LATERAL (
@@ -169,17 +169,6 @@ SELECT d.*
 least(greatest(i.last_failure_at, coalesce(i.closed_at, 'infinity')),
       (SELECT CASE WHEN {has_dead_letters(told.at)} THEN told.at + %(mail_every)s ELSE told.at END
          FROM greatest(i.told_at, {last_told_at}) AS told(at) WHERE i.recovered_at IS NULL))
-
--- name: may_be_our_failure
--- Whether the endpoint of incident i began to fail, and another has failed too, since any endpoint last answered.
-{got_no_answer(i)} AND i.failing_since IS NOT NULL AND (i.last_refusal_at >= i.failing_since) IS NOT TRUE
-AND NOT EXISTS (SELECT FROM webhook_routes r WHERE r.answered_at >= i.failing_since)
-AND EXISTS (SELECT FROM webhook_incidents o
-             WHERE o.closed_at IS NULL AND o.id <> i.id AND o.failing_since IS NOT NULL AND {got_no_answer(o)}
-               AND o.last_failure_at > (SELECT coalesce(max(r.answered_at), '-infinity') FROM webhook_routes r))
-
--- name: got_no_answer(incident)
-{incident}.status IS NULL AND {incident}.cause = ANY (%(unanswered)s::text[])
 
 -- name: claim_pause_notices
 -- Return the notices of subscriptions that were paused or turned off, and mark them as sent.
@@ -259,7 +248,7 @@ SELECT {endpoint_columns}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELS
 UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::uuid[]) AND told_at IS NULL
 
 -- name: read_last_failures
-SELECT i.id, i.status, i.cause, {may_be_our_failure} AS may_be_ours,
+SELECT i.id, i.status, i.cause, i.whose,
        (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id)
        AND i.down_since IS DISTINCT FROM i.rests_since AS is_down,
        {has_dead_letters('infinity')},

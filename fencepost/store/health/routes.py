@@ -1,23 +1,23 @@
-"""Follows the trail for outages of our own, and takes their failures off customers' records."""
+"""Stores whose outage each incident is, and takes our own outages off customers' records."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
-from datetime import datetime, timedelta
-from typing import Any, Final, LiteralString
+from datetime import datetime
+from functools import partial
+from typing import Any, Final
+from uuid import UUID
 
 from psycopg import Connection
+from psycopg.types.json import Jsonb
 
+from fencepost.deliveries.customer_wording import is_only_the_receivers
+from fencepost.deliveries.reasons import Whose
 from fencepost.health import routes
-from fencepost.health.routes import (
-    ERRORS_THAT_MAY_BE_OURS,
-    UNANSWERED_ERRORS,
-    Route,
-    RouteName,
-    TriedEndpoint,
-)
+from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName, TriedEndpoint
+from fencepost.models import ErrorClass
 from fencepost.store.health.excuses import withdraw_failures
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
@@ -25,9 +25,9 @@ from fencepost.store.sending.early_retries import probe, retry_current_failures
 
 _SQL = load_named_statements("health/routes.sql")
 
-_ERRORS: Final = {"errors": ERRORS_THAT_MAY_BE_OURS}
+# A token endpoint is reached by the same routes.
+_ERRORS: Final = {"errors": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]}
 _TRAIL_ROWS_SEARCHED: Final = 20_000
-_JUDGED_AFTER_FAILURE_FOR: Final = timedelta(minutes=6)
 
 
 def list_routes(conn: Connection[Any]) -> Sequence[Route]:
@@ -38,15 +38,6 @@ def list_routes(conn: Connection[Any]) -> Sequence[Route]:
 def list_failing_routes(conn: Connection[Any]) -> list[Route]:
     """Return the routes on which this node has an outage of our own."""
     return [each for each in list_routes(conn) if each.failing_since]
-
-
-def list_suspect_routes(
-    conn: Connection[Any], known: Sequence[Route], now: datetime
-) -> list[Route]:
-    """Return the routes that may be down, although too few customers use them to be sure."""
-    query = _SQL.list_silent_endpoints
-    silent = (each for each in known if each.failed_at and each.is_silent(now))
-    return [each for each in silent if each.is_suspect(_list_on_route(conn, each, query), now)]
 
 
 def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime | None) -> None:
@@ -60,10 +51,14 @@ def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime
     for name, before in stored.items():
         # Whoever began to fail while a route was silent may have failed because of it.
         if current[name].connected_at != before.connected_at:
-            probe(conn, [each.subscription_id for each in _list_unanswered(conn, before)])
+            probe(conn, _ids_of_new(_list_silent(conn, before)))
     if now:
-        for route in current.values():
-            _judge(conn, route, now)
+        judged = {
+            str(sub): whose
+            for route in current.values()
+            for sub, whose in _judge(conn, route, now).items()
+        }
+        conn.execute(_SQL.write_judgements, {"judged": Jsonb(judged)})
     if changed := [asdict(each) for name, each in current.items() if each != stored[name]]:
         conn.execute(_SQL.write_routes, {"rows": json.dumps(changed, default=str)})
 
@@ -81,36 +76,35 @@ def _add_outcomes(
             route.failed_at = max(at, route.failed_at or at)
 
 
-def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
+def _judge(conn: Connection[Any], route: Route, now: datetime) -> dict[UUID, Whose]:
     route.end_outage_if_unused(now)
-    has_news = route.failed_at and now - route.failed_at < _JUDGED_AFTER_FAILURE_FOR
-    if not (has_news and route.is_silent(now)):
-        return
-    failing = _list_unanswered(conn, route)
-    if not route.failing_since and routes.count_customers(failing) >= routes.MIN_CUSTOMERS:
-        rows = conn.execute(_SQL.list_endpoints_with_response, {"rows": _TRAIL_ROWS_SEARCHED})
-        if route.is_to_blame(failing, [TriedEndpoint(*row) for row in rows], now):
-            route.failing_since = min(each.at for each in failing)
-    if route.failing_since and failing:
-        subs = [each.subscription_id for each in failing]
+    if route.failed_at is None or route.failed_at < (route.worked_until or route.failed_at):
+        return {}
+    silent = _list_silent(conn, route)
+    judged = route.judge(silent, partial(_list_answered, conn), now)
+    if route.failing_since and route.is_failing_now(now) and (subs := _ids_of_new(silent)):
         conn.execute(_SQL.refund_attempts, {"subs": subs})
         retry_current_failures(conn, subs)
         withdraw_failures(conn, subs)
+    return judged
 
 
-def _list_unanswered(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:
-    return _list_on_route(conn, route, _SQL.list_endpoints_without_response)
+def _ids_of_new(silent: Sequence[TriedEndpoint]) -> list[UUID]:
+    return [each.subscription_id for each in silent if each.is_new]
 
 
-def _list_on_route(
-    conn: Connection[Any], route: Route, query: LiteralString
-) -> list[TriedEndpoint]:
-    since = route.worked_until
-    rows = conn.execute(query, {**_ERRORS, "since": since, "recovered_at": route.recovered_at})
-    on_route = [
-        TriedEndpoint(*columns)
-        for error, ip, by_proxy, *columns in rows
+def _list_answered(conn: Connection[Any]) -> list[TriedEndpoint]:
+    rows = conn.execute(_SQL.list_endpoints_with_response, {"rows": _TRAIL_ROWS_SEARCHED})
+    return [TriedEndpoint(*row) for row in rows]
+
+
+def _list_silent(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:
+    """Return the endpoints that have stopped answering on a route since it last worked."""
+    params = {**_ERRORS, "since": route.worked_until, "recovered_at": route.recovered_at}
+    rows = conn.execute(_SQL.list_silent_endpoints, params, binary=True)
+    return [
+        TriedEndpoint(*columns)._replace(was_reached=is_only_the_receivers(message))
+        for error, ip, by_proxy, message, *columns in rows
         if error in UNANSWERED_ERRORS
         if RouteName.of_failure(error, ip, by_proxy=by_proxy) == route.name
     ]
-    return [each for each in on_route if since is None or each.at >= since]

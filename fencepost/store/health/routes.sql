@@ -1,14 +1,11 @@
 -- Reads the evidence for health/routes.py. Writers hold the lock of try_lock_incidents in tracking.sql.
 
 -- name: is_any_endpoint_or_route_unreachable
-SELECT EXISTS (SELECT FROM webhook_incidents i WHERE {is_silent})
+SELECT EXISTS (SELECT FROM webhook_incidents i WHERE {is_silent} OR i.closed_at IS NULL AND i.whose <> 'theirs')
     OR EXISTS (SELECT FROM webhook_routes r WHERE r.failing_since IS NOT NULL)
 
 -- name: is_silent
 i.closed_at IS NULL AND i.failing_since IS NOT NULL AND i.status IS NULL AND i.cause = ANY (%(errors)s::text[])
-
--- name: is_failing_without_response
-{is_silent} AND (i.last_refusal_at >= i.failing_since) IS NOT TRUE
 
 -- name: list_routes
 SELECT r.name, r.answered_at, r.connected_at, r.failing_since, r.failed_at, r.recovered_at
@@ -31,35 +28,32 @@ SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
            AND a.state IN ('FAILED', 'DELIVERED')
          GROUP BY 1, 2, 3, 4) o
 
--- name: list_endpoints_without_response
--- The endpoints that began to fail without a response since a given time. Each is dated by the start of its request.
--- Customers may share a token server, so all of those count as one host.
-SELECT coalesce(a.detail ->> 'symptom', i.cause), a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE,
-       i.subscription_id, coalesce(i.tenant, i.subscription_id::text),
-       CASE WHEN i.cause = 'token_unavailable' THEN ''
-            ELSE (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = i.subscription_id) END,
-       b.at, (i.oldest_delivery_id < fencepost_uuid7_floor(%(recovered_at)s)) IS TRUE
-  FROM webhook_incidents i
- CROSS JOIN LATERAL (
-       SELECT a.detail, a.latency_ms FROM webhook_delivery_attempts a
-        WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq OFFSET 0) a
- CROSS JOIN LATERAL (SELECT i.failing_since - coalesce(a.latency_ms, 0) * interval '1 millisecond' AS at) b
- WHERE {is_failing_without_response} AND i.paused_at IS NULL
-   AND i.failing_since >= coalesce(%(since)s::timestamptz, '-infinity')
-
 -- name: list_silent_endpoints
--- The endpoints whose last request got no response, and will be repeated.
--- Each is dated by its first failure, or by a later response.
-SELECT i.cause, a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE,
-       s.id, coalesce(i.tenant, s.id::text), s.endpoint_origin, greatest(i.failing_since, i.last_refusal_at)
+-- The endpoints that have stopped answering since a given time.
+-- Each is dated by the start of its first failed request, or by a later response.
+-- Customers may share a token server, so all of those count as one host.
+SELECT coalesce(a.detail ->> 'symptom', i.cause), a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE, a.error_message,
+       s.id, coalesce(i.tenant, s.id::text), CASE i.cause WHEN 'token_unavailable' THEN '' ELSE s.endpoint_origin END,
+       b.at, (i.oldest_delivery_id < fencepost_uuid7_floor(%(recovered_at)s)) IS TRUE AS is_left_over,
+       i.paused_at IS NULL AND refusal.at IS NULL AS is_new,
+       i.paused_at IS NULL AND NOT {has_paused_tenant}
+       AND (SELECT d.current_state <> 'DLQ' FROM webhook_deliveries d WHERE d.id = i.last_failure_id) AS is_retried
   FROM webhook_incidents i
-  JOIN webhook_subscriptions s ON s.id = i.subscription_id
+ CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = i.subscription_id OFFSET 0) s
  CROSS JOIN LATERAL (
-       SELECT a.detail FROM webhook_delivery_attempts a
+       SELECT a.detail, a.latency_ms, a.error_message FROM webhook_delivery_attempts a
         WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq OFFSET 0) a
- WHERE {is_silent} AND i.paused_at IS NULL AND NOT {has_paused_tenant}
-   AND (SELECT d.current_state <> 'DLQ' FROM webhook_deliveries d WHERE d.id = i.last_failure_id)
-   AND greatest(i.failing_since, i.last_refusal_at) >= coalesce(%(since)s::timestamptz, '-infinity')
+ CROSS JOIN LATERAL (SELECT CASE WHEN i.last_refusal_at >= i.failing_since THEN i.last_refusal_at END AS at) refusal
+ CROSS JOIN coalesce(refusal.at, i.failing_since - coalesce(a.latency_ms, 0) * interval '1 millisecond') AS b(at)
+ WHERE {is_silent} AND greatest(i.failing_since, i.last_refusal_at) >= coalesce(%(since)s::timestamptz, '-infinity')
+   AND b.at >= coalesce(%(since)s::timestamptz, '-infinity')
+
+-- name: write_judgements
+-- The parameter maps subscriptions to their judgement. A join could compare every pair on stale statistics.
+UPDATE webhook_incidents i SET whose = {judgement} WHERE i.closed_at IS NULL AND i.whose <> {judgement}
+
+-- name: judgement
+coalesce(%(judged)s::jsonb ->> i.subscription_id::text, 'theirs')
 
 -- name: list_endpoints_with_response
 -- Each endpoint's latest response among the newest rows of the trail.

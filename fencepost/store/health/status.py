@@ -18,7 +18,7 @@ from fencepost.health.stoppage import Stoppage, find_stoppage
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Worker
 from fencepost.relay.sources import Source
 from fencepost.store.health.diagnoses import survey_subscription_health
-from fencepost.store.health.routes import list_routes, list_suspect_routes
+from fencepost.store.health.routes import list_routes
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.rows import fetch_all, fetch_one, fetch_value, read_database_time
@@ -81,11 +81,6 @@ class DatabaseStatus:
         return list_routes(self.conn)
 
     @cached_property
-    def suspect_routes(self) -> Sequence[Route]:
-        """The routes on which several customers have stopped answering, and none answers."""
-        return list_suspect_routes(self.conn, self.routes, self.now)
-
-    @cached_property
     def sources(self) -> Sequence[Source]:
         """The sources, each with its relay's last report."""
         return list_sources(self.conn)
@@ -108,7 +103,6 @@ class DatabaseStatus:
             workers=self.workers,
             holds=self.holds,
             routes=self.routes,
-            suspect_routes=self.suspect_routes,
             sources=self.sources,
             oldest_event=self.oldest_event,
         )

@@ -35,6 +35,7 @@ from fencepost.health.incidents import (
 from fencepost.ids import uuid7
 from fencepost.store.configuration.subscriptions import with_automatic_stop
 from fencepost.store.health import account_conditions, accounts, excuses, routes
+from fencepost.store.health.bad_events import mark_bad_events
 from fencepost.store.health.incidents import (
     INCIDENT_COLUMN_NAMES,
     fetch_incidents_by_query,
@@ -146,8 +147,9 @@ def update_incidents(
         "stop": stop or last_stop,
         "causes": RECEIVER_FAULT_CODES,
     }
-    outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
+    read, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
     conn.execute(_SQL.reset_planner_settings)
+    outcomes = mark_bad_events(conn, read)
     conn.execute(
         _SQL.reopen_incidents_after_off,
         {"now": now, "subs": encode_uuid_array(outcomes)},

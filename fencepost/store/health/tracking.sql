@@ -57,11 +57,8 @@ failures AS MATERIALIZED (
                AND (p.state IN ('DLQ', 'DELIVERED')
                     OR p.state = 'FAILED' AND p.detail ->> 'class' = ANY (%(causes)s::text[]))
              ORDER BY p.delivery_id DESC, p.seq DESC LIMIT 1) IS DISTINCT FROM 'FAILED' AS is_first,
-           (SELECT p.created_at FROM webhook_delivery_attempts p
-             WHERE p.delivery_id = e.delivery_id AND p.state = 'ATTEMPTED'
-             ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since,
            (SELECT (e.detail -> 'retry_after_ms')::bigint * interval '1 millisecond' FROM webhook_subscriptions s
-             WHERE e.status = 429 AND s.id = d.subscription_id AND s.retry_preset = 'three-days') AS rest
+             WHERE e.status = 429 AND s.id = d.subscription_id AND {follows_endpoint_health}) AS rest
       FROM ends e
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.event_type FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
@@ -97,7 +94,7 @@ others AS MATERIALIZED (
 )
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status,
        f.seq, f.is_dead, f.is_own, f.is_rejected, f.is_first,
-       f.tried_since, f.rest, false, NULL, false, 0::bigint, NULL
+       f.rest, false, NULL, false, 0::bigint, NULL
   FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
@@ -107,7 +104,7 @@ SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression
               AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
-       NULL, NULL, 0, false, false, false, false, NULL, NULL, o.is_test, o.actor, o.is_erased, count(o.actor),
+       NULL, NULL, 0, false, false, false, false, NULL, o.is_test, o.actor, o.is_erased, count(o.actor),
        array_agg(o.delivery_id) FILTER (WHERE o.is_success AND o.lane = 1 AND NOT o.is_test)
   FROM others o JOIN watched w ON w.id = o.subscription_id
  GROUP BY o.subscription_id, o.is_success, o.is_test, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')

@@ -235,7 +235,8 @@ found AS MATERIALIZED (
               FOR NO KEY UPDATE OF d) l
 ),
 judged AS MATERIALIZED (
-    SELECT f.id, f.from_state, f.place, f.counted_to, f.waited_for, s.max_attempts, s.ordered, s.retry_preset,
+    SELECT f.id, f.from_state, f.place, f.counted_to, f.waited_for, s.max_attempts, s.ordered,
+           {follows_endpoint_health} AS follows_endpoint_health,
            r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
            -- has_moved: the row changed while we waited for its lock,
            -- so it is newer than the snapshot that the joins see.
@@ -264,7 +265,7 @@ moved AS (
            -- A finished delivery gets a new set of attempts, in the lane for replays.
            -- Under three-days an early retry is an extra one, so that the days are not cut short.
            budget_start = CASE WHEN j.from_state <> 'RETRIED' THEN d.attempt_count
-                               WHEN j.retry_preset = 'three-days' AND j.counted_to > t.now
+                               WHEN j.follows_endpoint_health AND j.counted_to > t.now
                                THEN least(d.attempt_count, d.budget_start + 1)
                                ELSE d.budget_start END,
            first_attempt_at = CASE WHEN j.from_state = 'RETRIED'

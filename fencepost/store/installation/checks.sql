@@ -138,14 +138,14 @@ SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error,
          ORDER BY d.id DESC
          LIMIT 1000) d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
- WHERE d.last_status IS NOT NULL OR d.last_error IN ('dns', 'connect', 'tls', 'timeout', 'address_forbidden')
+ WHERE d.last_status IS NOT NULL OR d.last_error = 'address_forbidden'
  GROUP BY 1, 5
  ORDER BY 2 DESC;
 
 -- name: list_subscriptions_not_retrying
 SELECT s.name || coalesce(' (tenant ' || s.tenant || ')', '')
   FROM webhook_subscriptions s
- WHERE s.retry_preset = 'three-days' AND NOT s.ordered AND s.removed_at IS NULL
+ WHERE {follows_endpoint_health} AND NOT s.ordered AND s.removed_at IS NULL
    AND NOT s.retry_statuses @> %(statuses)s::int[]
    AND (SELECT true FROM webhook_deliveries d
          WHERE d.subscription_id = s.id AND d.dead_at > (SELECT fencepost_now() - interval '7 days')

@@ -24,7 +24,8 @@ def follow_good_news(conn: Connection[Any], records: Sequence[Incident]) -> None
     if gaps := [(each.subscription_id, *gap) for each in records for gap in each.ended_gaps]:
         subs, starts, ends = map(list, zip(*gaps, strict=True))
         _bring_forward(conn, _SQL.list_retries_after_success, subs=subs, starts=starts, ends=ends)
-    probe(conn, [each.subscription_id for each in records if each.may_be_repaired and each.streak])
+    repaired = (each for each in records if each.may_be_repaired and each.has_retries_to_move)
+    probe(conn, [each.subscription_id for each in repaired])
 
 
 def probe(conn: Connection[Any], subs: list[UUID]) -> None:

@@ -22,7 +22,7 @@ SELECT d.id, d.seq, d.event_id, d.event_type, d.attempt_count, d.due_at, a.creat
    AND (a.detail ? 'retry_after_ms'
         OR (SELECT r.detail ->> 'reason' FROM webhook_delivery_attempts r
              WHERE r.delivery_id = d.id AND r.seq = d.seq) IS DISTINCT FROM 'retry_after')
-   AND (SELECT s.retry_preset = 'three-days' FROM webhook_subscriptions s WHERE s.id = o.id)
+   AND (SELECT {follows_endpoint_health} FROM webhook_subscriptions s WHERE s.id = o.id)
 OFFSET 0
 
 -- name: soon

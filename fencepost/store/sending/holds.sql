@@ -69,11 +69,13 @@ in_order AS (
 ),
 counted AS (
     SELECT place, count(*) = %(limit)s AS is_capped,
-           count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS on_hold
+           count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS on_hold,
+           count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept
+                              AND {is_subscription_paused(judged.subscription_id)}) AS paused
       FROM judged GROUP BY place
 )
 SELECT coalesce(sum(on_hold) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,
        coalesce(sum(on_hold) FILTER (WHERE place = 'outbox'), 0)::bigint AS events,
        (SELECT count(*) FROM in_order WHERE is_behind) AS behind,
-       bool_or(is_capped) IS TRUE AS is_capped
+       bool_or(is_capped) IS TRUE AS is_capped, coalesce(sum(paused), 0)::bigint AS paused
   FROM counted

@@ -82,8 +82,8 @@ moved AS (
                - CASE WHEN h.from_state = 'LEASED' THEN d.next_attempt_at WHEN h.refund = 1 THEN d.updated_at END, '0'),
            expiries = CASE WHEN h.is_outcome THEN 0 ELSE d.expiries END,
            lane = CASE WHEN h.is_outcome AND d.lane = 2 THEN 0 ELSE d.lane END,
-           last_status = CASE WHEN h.is_outcome THEN h.status ELSE d.last_status END,
-           last_error = CASE WHEN h.fact = 'RELEASED' THEN d.last_error ELSE h.error END,
+           last_status = CASE WHEN h.is_outcome OR h.error IS NOT NULL THEN h.status ELSE d.last_status END,
+           last_error = CASE WHEN h.fact = 'RELEASED' THEN coalesce(h.error, d.last_error) ELSE h.error END,
            dead_at = CASE WHEN h.to_state = 'DLQ' THEN t.now END,
            dead_reason = CASE WHEN h.to_state = 'DLQ' THEN h.reason END,
            -- A failed test leaves no dead letter to act on.

@@ -19,9 +19,8 @@ from fencepost.health.causes import MostWidespreadCauses, causes_from_tallies
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
 from fencepost.store.each_node import earliest_time, latest_time
-from fencepost.store.health.routes import list_routes
 from fencepost.store.queries import encode_uuid_array, load_named_statements
-from fencepost.store.rows import fetch_all, fetch_column, fetch_value, is_bound_to_tenant
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
 
 _SQL = load_named_statements("statistics/endpoints.sql")
@@ -199,7 +198,7 @@ def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, s
     if not subs:
         return {}
     rows = conn.execute(_SQL.list_endpoint_origins, {"subs": encode_uuid_array(subs)})
-    return {id_: urlsplit(origin).hostname or origin for id_, origin, _ in rows}
+    return {id_: urlsplit(origin).hostname or origin for id_, origin, *_ in rows}
 
 
 def count_down_endpoints(conn: Connection[Any]) -> int:
@@ -242,12 +241,12 @@ def read_ranked_failure_causes(
     origin_rows = conn.execute(
         _SQL.list_endpoint_origins, {"subs": encode_uuid_array(subs)}, binary=True
     ).fetchall()
-    origins = {id_: origin for id_, origin, _ in origin_rows}
-    removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
+    origins = {id_: origin for id_, origin, _, _ in origin_rows}
+    removed = {id_ for id_, _, is_removed, _ in origin_rows if is_removed}
+    judged = {id_: whose for id_, _, _, whose in origin_rows if whose}
     is_dlq_count_exact = (
         not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
-    routes = [] if is_bound_to_tenant(conn) else list_routes(conn)
-    causes = causes_from_tallies(dead.tallies, retrying, origins, removed, routes)
+    causes = causes_from_tallies(dead.tallies, retrying, origins, removed, judged)
     return MostWidespreadCauses(causes[:MAX_DLQ_GROUPS], is_exact)

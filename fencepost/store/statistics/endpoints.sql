@@ -122,7 +122,10 @@ SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
  GROUP BY a.delivery_id
 
 -- name: list_endpoint_origins
-SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s)
+SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL,
+       (SELECT {whose_outage} FROM webhook_incidents i
+         WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.status IS NULL AND i.succeeding_since IS NULL)
+  FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s)
 
 -- name: count_down_endpoints
 SELECT count(*) FROM webhook_down_endpoints

@@ -131,12 +131,12 @@ def test_each_failure_cause_is_one_row_that_lists_and_replays_its_deliveries(
     page = operator.get("/dlq").text
     row = part(page, "cause-dns-0")
     assert re.match(
-        r"The host name was not found Unclear\. Too few hosts to tell\."
+        r"The host name was not found Unclear\. Nothing shows yet [^.]+\."
         r" 4 subscriptions on 4 hosts have 3 dead letters \. 4 are still being tried",
         words(row),
     )
     assert words(part(page, "cause-tls-0")).startswith(
-        "The secure connection failed Unclear. Too few hosts"
+        "The secure connection failed Unclear. Nothing shows yet"
     )
     *_, dead, retrying = (html.unescape(url) for url in re.findall(r'href="([^"]+)', row))
     assert (matches(operator, retrying), matches(operator, dead)) == ("4", "3")

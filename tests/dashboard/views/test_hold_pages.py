@@ -127,6 +127,17 @@ def test_the_command_releases_one_of_overlapping_holds(environ, db_url, records)
     fencepost.run("hold", "release", status=1)
 
 
+def test_a_release_says_what_stays_paused(environ, db_url, operator, records):
+    fencepost = Commands(environ, db_url)
+    records.deliveries(records.subscription("shop").id, 2)
+    records.deliveries(records.subscription("erp").id, 22)
+    fencepost.run("subscription", "pause", "erp")
+    hold = fencepost.json("hold", "start", "--reason", "one")
+    page = operator.get(f"/holds/{hold['id']}/confirm/release").text
+    for said in (page, fencepost.run("hold", "release").stdout):
+        assert re.search(r"\b2 deliveries.*22 more stay paused", said, re.DOTALL)
+
+
 def test_after_a_failed_discard_a_release_needs_force(environ, db_url, operator, post, records):
     fencepost = Commands(environ, db_url)
     first, second, third, unrelated = (

@@ -84,12 +84,12 @@ def test_send_missing_replays_all_missing_events_and_settles_the_incident(
 ):
     page = operator.get(url := f"/incidents/{incident}").text
     assert text(page, "headline", "</h1>") == "acme/erp is failing"
-    assert counts(page) == {"touched": 5, "arrived": 0, "waiting": 1, "dead": 4}
+    assert counts(page) == {"touched": 4, "arrived": 0, "waiting": 1, "dead": 3}
     assert '<blockquote class="mono">no such &lt;b&gt;route<' in page
-    assert text(page, "send-missing", "</button>") == "Replay 5 events"
+    assert text(page, "send-missing", "</button>") == "Replay 4 events"
 
     for _ in range(2):  # a double click
-        assert post(operator, f"{url}/send-missing").location == url
+        assert post(operator, f"{url}/send-missing", count="4", older="1").location == url
     assert records.value("SELECT count(*) FROM webhook_replays WHERE state <> 'DRAFT'") == 1
     deliver_what_is_due(records)
 
@@ -102,17 +102,48 @@ def test_send_missing_replays_all_missing_events_and_settles_the_incident(
     assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL") == 0
 
 
+def test_an_older_dead_letter_is_named_apart_and_stays_unless_it_is_ticked(
+    app, operator, post, records, incident
+):
+    older, day = records.conn.execute(
+        "SELECT id, (dead_at AT TIME ZONE 'UTC')::date FROM webhook_deliveries ORDER BY id"
+    ).fetchone()
+    post(operator, f"{(url := f'/incidents/{incident}')}/send-missing", count="4")
+    deliver_what_is_due(records)
+    dead = "SELECT array_agg(id) FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
+    assert records.value(dead) == [older]
+
+    for client, root, noun in (
+        (operator, "", "dead letter"),
+        (portal_client(app, records), "/portal", "event"),
+    ):
+        page = client.get(root + url).text
+        assert text(page, "headline", "</h1>") == "This outage lost nothing"
+        assert counts(page) == {"touched": 4, "arrived": 4, "waiting": 0, "dead": 0}
+        assert text(page, "older", "</p>").endswith(f"lacks 1 older {noun} from {day} .")
+        link = re.search(r'data-testid="older".*?href="([^"]+)"', page, re.DOTALL)[1]
+        assert matches(client, html.unescape(link)) == "1"
+        assert re.search(r'name="older"\s+value="1" required', page)
+    assert text(operator.get("/overview").text, "unsettled") is None
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    assert api.get(url)["account"]["dead"] == 1
+
+    post(operator, f"{url}/discard-missing", count="0")
+    assert records.value("SELECT count(*) FROM webhook_discards") == 0
+    assert api.post(f"{url}/send-missing", json={})["replay"]["eligible"] == 1
+
+
 def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident):
     dead = "SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL ORDER BY id DESC OFFSET %s"
     records.discard(records.value(dead, 0))
     records.send_again(arrived := records.value(dead, 1))
     records.send(arrived, 200)
-    expected = {"touched": 5, "arrived": 1, "waiting": 1, "dead": 2, "discarded": 1}
+    expected = {"touched": 4, "arrived": 1, "waiting": 1, "dead": 1, "discarded": 1}
     for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
         page = client.get(f"{root}/incidents/{incident}").text
         assert counts(page) == expected
-        for count, url in account(page).values():
-            assert matches(client, url) == str(count), url
+        for name, (count, url) in account(page).items():
+            assert name == "touched" or matches(client, url) == str(count), url
 
 
 def test_dashboard_and_portal_pages_link_to_the_incident(app, viewer, records, sub, incident):
@@ -133,7 +164,7 @@ def test_a_recovered_incident_needs_attention_until_nothing_is_missing(
     track(records.conn)
     assert "events are still missing" in text(viewer.get("/overview").text, "unsettled", "</li>")
     page = viewer.get(f"/incidents/{incident}").text
-    assert text(page, "headline", "</h1>") == "acme/erp works again, but has missed 5 events"
+    assert text(page, "headline", "</h1>") == "acme/erp works again, but has missed 4 events"
     assert "send-missing" not in page  # viewers have no button
     missing = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
     for (id_,) in records.conn.execute(missing).fetchall():
@@ -207,7 +238,7 @@ def test_customer_can_send_missing_events_only_for_its_own_incident(app, records
     assert matches(stranger, f"/portal/deliveries?incident={incident}") == "0"
 
     customer = portal_client(app, records)
-    assert text(customer.get(url).text, "send-missing", "</button>") == "Resume and replay 7 events"
+    assert text(customer.get(url).text, "send-missing", "</button>") == "Resume and replay 6 events"
     assert customer.post(f"{url}/send-missing").status_code == 303
     deliver_what_is_due(records)
     assert text(customer.get(url).text, "headline", "</h1>") == "Nothing is missing"
@@ -246,7 +277,7 @@ def test_incident_api_and_command_return_the_same_data(
     shown = api.get(f"/incidents/{incident}")
     assert shown == command.json("incident", "show", incident)
     assert (shown["account"]["dead"], shown["summary"]) == (4, "acme/erp is failing")
-    assert "5 events" in command.run("incident", "list").stdout
+    assert "4 events and 1 older" in command.run("incident", "list").stdout
     assert "First failure" in command.run("incident", "show", incident).stdout
 
     narrow = {"Authorization": f"Bearer {records.token('operator', scopes=['incidents'])}"}
@@ -308,7 +339,7 @@ def test_each_count_by_type_and_cause_opens_exactly_its_rows(app, viewer, record
     records.dead(records.subscription("other", tenant="acme").id, 1)
     for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
         page = client.get(f"{root}/incidents/{incident}").text
-        assert text(page, "by-type", "</table>").endswith("1 4 refund.created 1 2 2")
+        assert text(page, "by-type", "</table>").endswith("1 2 2 invoice.paid \N{EN DASH} 1 3")
         assert "404" in text(page, "by-cause", "</table>")
         links = re.findall(r'href="([^"]*(?:type|code)=[^"]*)">(\d+)<', page)
         assert len(links) == 8
@@ -357,13 +388,13 @@ def test_incident_list_counts_missing_and_erased_events(
     def lacks(client, root=""):
         return text(client.get(f"{root}/incidents").text, f"lacks-{incident}", "</td>")
 
-    assert lacks(viewer) == "5 events"
+    assert lacks(viewer) == "4 events and 1 older"
     api = Api(app.test_client(), {"admin": records.token("admin")})
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     records.conn.execute("SELECT webhook_publish_json('invoice.paid', '{}', tenant => 'acme')")
     with records.conn.transaction():
         event = records.value("SELECT event_id FROM webhook_deliveries ORDER BY id LIMIT 1")
         events.erase_event(records.conn, event, actor="test")
-    assert lacks(viewer) == lacks(portal_client(app, records), "/portal") == "5 events and 1 erased"
+    assert lacks(viewer) == lacks(portal_client(app, records), "/portal") == "5 events and 1 older"
     monkeypatch.setattr(account_summaries, "MAX_COUNTED_IN_LIST", 1)
     assert lacks(viewer) == "at least 2 events"

@@ -42,6 +42,7 @@ class Checker:
         stop_time(self.records.conn, self._now)
         if worker:
             self.records.beat(worker)
+            track(self.records.conn)
         answer = self._client.get("/statusz", headers={"Host": "192.0.2.10"})
         code = answer.json.get("code", "ok")
         body = {"status": "ok"} if code == "ok" else {"status": "stopped", "code": code}
@@ -100,7 +101,7 @@ def test_two_silent_customers_count_until_another_answers(checker, records):
     leave_unanswered(records, "globex", "three")
     assert [checker.after(50), checker.after(10)] == ["ok", "outage"]
     (finding,) = check_outbound_connectivity(DatabaseStatus(records.conn))
-    assert (finding.level, "several customers" in finding.message) == ("problem", True)
+    assert (finding.level, "Several customers" in finding.message) == ("problem", True)
 
     records.send(*records.deliveries(records.subscription(tenant="initech").id), 200)
     track(records.conn)

@@ -10,6 +10,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.health.failing_types import TypeSample, find_failing_types
 from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
+from fencepost.store.health.excuses import withdraw_failures
 from fencepost.store.sending.settlements import (
     LeaseOutcome,
     pause_after_410_gone,
@@ -142,12 +143,13 @@ def test_a_timeout_is_blamed_on_a_side_only_with_evidence(viewer, records):
     well = records.subscription("well").id
     play(records, well, "o")
     tick(records)
-    time_out(records, records.subscription("silent").id)
+    time_out(records, silent := records.subscription("silent").id)
     assert blame() == (False, "Unclear")
     tick(records, 5)
     play(records, well, "o")
     assert blame() == (True, "Likely them")
-    records.conn.execute(ROUTE)
+    records.conn.execute("UPDATE webhook_incidents SET told_at = fencepost_now()")
+    withdraw_failures(records.conn, [silent])
     assert blame() == (False, "Likely us")
 
 

@@ -99,8 +99,10 @@ def test_assigning_a_tenant_applies_its_egress_rules_to_waiting_retries(
     worker.deliver()
     sent = {one.url: one.is_to_tenant for one in worker.sent[3:]}
     assert sent == {NAMED: True, f"{INSIDE}/all": False}
-    dead = own.execute("SELECT dead_reason FROM webhook_deliveries WHERE current_state = 'DLQ'")
-    assert dead.fetchall() == [("invalid_url",)]
+    refused = own.execute(
+        "SELECT current_state FROM webhook_deliveries WHERE last_error = 'invalid_url'"
+    )
+    assert refused.fetchall() == [("RETRIED",)]
 
 
 @pytest.mark.parametrize("keep", ["failures", "none"])

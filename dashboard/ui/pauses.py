@@ -1,0 +1,49 @@
+"""Says who has stopped a subscription and why, as far as the reader may know."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from flask import g
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.runtime import is_portal_request, process_services
+from fencepost.deliveries.filters import AuditLogFilter
+from fencepost.models import Subscription
+from fencepost.subscriptions.states import ChangeCause
+
+
+def describe_stop(sub: Subscription, since: datetime | None) -> str:
+    """Return the words that follow "Paused 5 min ago" or "Turned off 5 min ago". May be empty."""
+    if sub.state != "paused":
+        return ""
+    cause = ChangeCause(sub.stop_cause or ChangeCause.OPERATOR)
+    if sub.off_at:
+        is_hidden = g.actor.tenant and not (cause.is_automatic or cause is ChangeCause.CUSTOMER)
+        return "" if is_hidden else f"({str(sub.paused_reason).removeprefix('turned off ')})"
+    if ctx.fleet and ctx.fleet.owner.name in ctx.unreachable_node_names:  # it has the audit log
+        is_hidden = g.actor.tenant and not cause.is_automatic
+        return f"({'the reason cannot be read right now' if is_hidden else sub.paused_reason})"
+    actor = _find_pausing_actor(sub, since)
+    if is_portal_request():
+        return _describe_pause_for_customer(sub, cause, actor)
+    return f"by {actor or ('the sender' if g.actor.tenant else 'a worker')}: {sub.paused_reason}"
+
+
+def _describe_pause_for_customer(sub: Subscription, cause: ChangeCause, actor: str | None) -> str:
+    if cause.is_automatic:
+        return f"automatically: {sub.paused_reason}. Fix your server, then resume"
+    if actor is None:
+        return f"by {process_services().settings.portal_name or 'us'}. Contact support to learn why"
+    is_default_reason = sub.paused_reason == f"paused by {actor}"
+    return "by you" if is_default_reason else f"by you: {sub.paused_reason}"
+
+
+def _find_pausing_actor(sub: Subscription, since: datetime | None) -> str | None:
+    """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
+    pauses = AuditLogFilter(
+        action="subscription.pause", target=str(sub.id), outcome="done", since=since
+    )
+    entries = ops.audit.list_audit_entries(ctx, pauses, limit=1).rows
+    return entries[0].row.actor if entries else None

@@ -1,0 +1,56 @@
+-- Finds the failures that are an event's own. Each is judged by what its endpoint had accepted by then.
+
+-- name: list_failures_of_bad_events
+SELECT f.id, f.seq, accepted.at - {first_attempt_at} >= %(age)s AS is_bad,
+       CASE WHEN NOT accepted.do_most_fail THEN accepted.at END AS excused_by
+  FROM (SELECT f.sub, f.at, array_agg(f.id) AS ids, array_agg(f.seq) AS seqs
+          FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[], %(ids)s::uuid[], %(seqs)s::bigint[])
+               AS f(sub, at, id, seq)
+         GROUP BY f.sub, f.at) g
+  LEFT JOIN LATERAL ({last_outage_subquery}) outage ON true
+ CROSS JOIN LATERAL ({acceptance_subquery}) accepted
+ CROSS JOIN unnest(g.ids, g.seqs) AS f(id, seq)
+ WHERE CASE WHEN (f.id < fencepost_uuid7_floor(accepted.at + interval '1 millisecond')) IS NOT TRUE THEN false
+            WHEN f.id < fencepost_uuid7_floor(outage.until) AND accepted.has_outlasted_outage IS NOT TRUE THEN false
+            ELSE {was_failing_when_accepted} END
+
+-- name: last_outage_subquery
+SELECT i.down_since AS since, coalesce(i.recovered_at, i.closed_at, g.at) + interval '1 millisecond' AS until
+  FROM webhook_incidents i
+ WHERE i.subscription_id = g.sub AND i.down_since IS NOT NULL
+ ORDER BY i.id DESC LIMIT 1
+
+-- name: acceptance_subquery
+-- When the endpoint last accepted an event, and whether most of its latest events fail.
+-- A rejection is left out, since it is no further failure and counts by itself.
+-- What waited for an outage may fail by a relapse, until the endpoint accepts an event that came after the outage.
+SELECT max(d.accepted_at) AS at, 2 * count(d.accepted_at) < count(*) AS do_most_fail,
+       max(d.created_at) FILTER (WHERE d.accepted_at IS NOT NULL)
+       > min(d.accepted_at) FILTER (WHERE d.accepted_at >= outage.since) AS has_outlasted_outage
+  FROM (SELECT d.created_at, CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at END AS accepted_at
+          FROM ({newest_deliveries_subquery}) d
+         WHERE NOT {is_own_type(d.event_type)}
+           AND CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at <= g.at
+                    ELSE d.last_error = ANY (%(causes)s::text[]) AND d.discarded_at IS NULL
+                         AND d.dead_reason IS DISTINCT FROM 'not_retryable' END
+         LIMIT %(latest)s) d
+
+-- name: newest_deliveries_subquery
+-- Comparing rows leaves the index of the subscription as the only usable one.
+SELECT d.event_type, d.current_state, d.last_error, d.dead_reason, d.discarded_at, d.created_at, d.updated_at
+  FROM webhook_deliveries d
+ WHERE d.subscription_id >= g.sub
+   AND (d.subscription_id, d.id) < (g.sub, fencepost_uuid7_floor(g.at + interval '1 millisecond'))
+ ORDER BY d.subscription_id DESC, d.id DESC LIMIT 100
+
+-- name: was_failing_when_accepted
+-- A delivery that had finished and was replayed begins anew.
+(SELECT a.state = 'FAILED' FROM webhook_delivery_attempts a
+  WHERE a.delivery_id = f.id AND a.seq < f.seq
+    AND (a.state IN ('DLQ', 'DELIVERED')
+         OR a.state = 'FAILED' AND a.detail ->> 'class' = ANY (%(causes)s::text[]) AND a.created_at <= accepted.at)
+  ORDER BY a.delivery_id DESC, a.seq DESC LIMIT 1)
+
+-- name: first_attempt_at
+(SELECT a.created_at FROM webhook_delivery_attempts a
+  WHERE a.delivery_id = f.id AND a.state = 'ATTEMPTED' ORDER BY a.delivery_id, a.seq LIMIT 1)
