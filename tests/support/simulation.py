@@ -376,6 +376,13 @@ class Simulation:
         if worker in self.workers:
             self.workers[self.workers.index(worker)] = self._worker()
 
+    def restart_workers(self, **settings: object) -> None:
+        """Replace every worker by one that has these settings."""
+        self._settings = partial(self._settings, **settings)
+        for worker in list(self.workers):
+            self.drain(worker)
+        self.beat()
+
     def drain(self, worker: SteppedWorker) -> None:
         """Shut a worker down gracefully, with a 200 for each open request, and replace it.
 

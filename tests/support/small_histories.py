@@ -6,9 +6,19 @@ import random
 from contextlib import contextmanager
 from math import ceil, inf
 
-from support.small_ledger import ABOUT_THE_ENDPOINT, DAY, HOUR, MINUTE, WRONG_TYPE, Span, overlaps
+from support.small_ledger import (
+    ABOUT_THE_ENDPOINT,
+    DAY,
+    HOUR,
+    MINUTE,
+    WRONG_TYPE,
+    Span,
+    Trouble,
+    overlaps,
+)
 
 TENANTS = ("acme", "birch", "cedar", "dune")
+SILENCES = ("connect", "reset", "timeout")
 EPISODES = []
 
 
@@ -117,9 +127,11 @@ class History:
     def _serving(self, endpoint, server, words):
         usual = self.world.servers[endpoint]
         self.world.servers[endpoint] = server
+        self.world.troubles[endpoint] = Trouble(words, self.rng.choice(SILENCES))
         self.say(f"{endpoint.name} {words}.")
         yield
         self.world.servers[endpoint] = usual
+        del self.world.troubles[endpoint]
         self.say(f"{endpoint.name} no longer {words}.")
 
     def _answering(self, endpoint, status, retry_after=0):
@@ -228,15 +240,83 @@ class History:
             self.wait(rng.choice([1, seconds]))
         rng.choice([self._test, self._publish])(endpoint)
 
+    def _publish_bad_event(self, endpoint):
+        status = self.rng.choice([500, 500, 503, 403, 422, 429, None, None])
+        trouble = Trouble("one event always fails", self.rng.choice(SILENCES))
+        self.say(f"{endpoint.tenant} gives {status or trouble.error} to one event, for ever.")
+        deliveries = self.world.publish(endpoint.tenant)
+        self.world.bad_events |= dict.fromkeys(deliveries, (status, trouble))
+
     @episode
     def bad_event(self, endpoint):
-        status = self.rng.choice([500, 500, 422])
-        self.say(f"{endpoint.tenant} answers {status} to one event, for ever.")
-        self.world.bad_events |= dict.fromkeys(self.world.publish(endpoint.tenant), status)
+        self._publish_bad_event(endpoint)
         for _ in range(self.rng.choice([2, 2, 40])):
             self.wait(self.rng.choice([3, 20]) * MINUTE)
             self._publish(endpoint, 2)
         self.wait(self.rng.choice([HOUR, 3 * DAY]), at_most_every=12 * HOUR)
+
+    @episode
+    def bad_events_of_a_quiet_customer(self, endpoint):
+        """Up to three, together or apart. Their retries often fall between two good events."""
+        rng = self.rng
+        self._publish(endpoint, rng.choice([0, 4]))
+        for _ in range(rng.randint(1, 3)):
+            self._publish_bad_event(endpoint)
+            self.wait(rng.choice([1, 1, 2 * HOUR]))
+        for _ in range(6):
+            self.wait(rng.uniform(0.5, 9) * HOUR, at_most_every=inf)
+            self._publish(endpoint)
+
+    @episode
+    def most_events_fail(self, endpoint):
+        """Each failure is followed at once by a success."""
+        self.say(f"{endpoint.tenant} answers 500 to three events of four, for ever.")
+        answer = 500, Trouble("most events fail")
+        for _ in range(4):
+            for _ in range(3):
+                self.world.bad_events |= dict.fromkeys(self.world.publish(endpoint.tenant), answer)
+            self.wait(1)
+            self._publish(endpoint)
+            self.wait(40 * MINUTE)
+
+    @episode
+    def relapse(self, endpoint):
+        """A server that was down comes back for one event."""
+        rng = self.rng
+        self._publish(endpoint, 9)
+        self.wait(MINUTE)
+        accepted = []
+
+        def server(delivery):
+            if delivery and self.world.now > comes_back_at and not accepted:
+                accepted.append(delivery)
+                return 200, 0
+            return 503, 0
+
+        comes_back_at = self.world.now + rng.choice([3, 30]) * MINUTE
+        with self._serving(endpoint, server, "is down, except for one request"):
+            self._publish(endpoint, 4)
+            self.wait(2 * HOUR, at_most_every=inf)
+        self._publish(endpoint)
+
+    @episode
+    def missing_setting(self, endpoint):
+        """The workers are restarted without the setting that allows a customer's URL."""
+        world = self.world
+        self.say(f"{endpoint.name} gets a plain URL, which the workers forbid.")
+        address = f"/subscriptions/{endpoint.id}"
+        self.calls.patch(address, json={"url": f"http://{endpoint.name}.example/"})
+        world.simulation.restart_workers(allow_http=0)
+        endpoint.bans.append(Span(world.now))
+        self._publish(endpoint, 2)
+        world.expect_mail(MINUTE, 7 * MINUTE)
+        self.wait(self.rng.choice([2, 15, 50]) * MINUTE)
+        self.say("The workers get the setting.")
+        world.simulation.restart_workers(allow_http=1)
+        self.calls.patch(address, json={"url": f"https://{endpoint.name}.example/"})
+        endpoint.bans[-1].until = world.now
+        world.expect_mail(12 * MINUTE, 18 * MINUTE)
+        self.wait(20 * MINUTE)
 
     @episode
     def bad_deploy(self, _):
@@ -247,9 +327,9 @@ class History:
         self.say("Our application publishes wrong events.")
         wrong = {}
         for tenant in self._periods:
-            status = rng.choice([500, 422])
+            answer = rng.choice([500, 422]), Trouble("our events are wrong")
             for _ in range(rng.randint(1, 3)):
-                wrong |= dict.fromkeys(world.publish(tenant, WRONG_TYPE), status)
+                wrong |= dict.fromkeys(world.publish(tenant, WRONG_TYPE), answer)
         world.bad_events |= wrong
         self.wait(rng.choice([0.5, 2, 6]) * MINUTE)
         self.say("The operator holds them.")
@@ -268,6 +348,7 @@ class History:
     @contextmanager
     def _proxy_down(self):
         self.say("Our proxy is down.")
+        self.world.troubles["proxy"] = Trouble("our proxy is down", self.rng.choice(SILENCES))
         self.ledger.proxy_outages.append(Span(self.world.now))
         self._publish_to_all()
         yield
@@ -286,9 +367,10 @@ class History:
         while len({each.tenant or each for each in endpoints if each.removed_at == inf}) < 5:
             self._add_endpoint(f"internal-{len(endpoints)}", None)
         with self._proxy_down():
-            self.wait(self.rng.choice([1, 8, 8]) * MINUTE)
+            self.wait(self.rng.choice([1, 8, 8, 14]) * MINUTE)
             self.world.publish(None)
-            self.wait(self.rng.choice([1, 1, 4]) * MINUTE)
+            self.world.expect_mail(2 * MINUTE, 8 * MINUTE, 17 * MINUTE)
+            self.wait(self.rng.choice([1, 1, 4, 25]) * MINUTE)
         self.wait(3 * MINUTE)
         self.world.look()
 

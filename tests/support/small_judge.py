@@ -7,7 +7,7 @@ each breach. Nothing of the product is imported.
 from __future__ import annotations
 
 import re
-from itertools import pairwise, product, starmap
+from itertools import pairwise, product
 from math import inf
 from typing import NamedTuple
 
@@ -19,9 +19,8 @@ RELAPSE_WITHIN = 15 * MINUTE
 MOST_ATTEMPTS = 24  # of three-days
 PROMISES = []
 
-_BLAME = "keeps failing|will be paused|was paused because it kept failing"
+BLAME = "keeps failing|will be paused|was paused because it kept failing"
 _LOSS = "has missed"
-_DOUBT = "may be on our side"
 _REASSURANCE = re.compile("[Nn]othing is missing|No event was lost")
 
 
@@ -59,7 +58,7 @@ def _next_success_or_pause(endpoint, at):
     return min((each for each in ends if each > at), default=inf)
 
 
-def _times_down(ledger, endpoint, *, surely):
+def times_down(ledger, endpoint, *, surely):
     """Return when it was surely down, or when it may have been.
 
     The two differ where failures may be ours, or those of events that had failed beside a success.
@@ -69,15 +68,19 @@ def _times_down(ledger, endpoint, *, surely):
     for request in () if endpoint.is_ordered else endpoint.requests:
         at = request.at
         is_ours = overlaps(ledger.proxy_outages, at) or request.delivery.discarded_at < inf
+        if surely and request.follows_an_acceptance:
+            continue
         if ledger.is_final(request) or request.status == 429 or (surely and is_ours):
             run = []
             continue
         run = [each for each in run if not overlaps(endpoint.pauses, each.at, at)] + [request]
         if surely:  # a passed test starts the count again, as does the end of an incident
-            ends = [mail.at for mail in _mail_about(ledger, endpoint, "works again")]
-            restarts = [*endpoint.repairs, *ends]
+            ends = [mail.at for mail in mail_about(ledger, endpoint, "works again")]
+            restarts = [*endpoint.repairs, *ends, *(each + 0.001 for each in endpoint.successes)]
             run = [each for each in run if not any(each.at < t < at for t in restarts)]
-        has_bad_events = any(each.delivery.requests[0].at < run[0].at for each in run)
+        has_bad_events = any(each.delivery.requests[0].at < run[0].at for each in run) or any(
+            each.follows_an_acceptance for each in endpoint.streak(at)
+        )
         takes = 15 * MINUTE if surely and has_bad_events else MINUTE
         is_wide = sum(each.is_first for each in run) >= 3 or len(run) >= 50
         if is_wide and at - run[0].at >= takes and not overlaps(spans, at):
@@ -94,22 +97,26 @@ def _rests(endpoint):
 
 
 def _times_probed(ledger, endpoint):
-    return _times_down(ledger, endpoint, surely=False) + _rests(endpoint)
+    return times_down(ledger, endpoint, surely=False) + _rests(endpoint)
 
 
-def _recognised_outages(ledger):
-    """Return our outages in which the hosts of five customers began to fail."""
+def recognised_outages(ledger, at=inf):
+    """Return our outages in which the hosts of five customers had begun to fail by this time."""
 
     def count_customers(outage):
-        failed = {each.delivery.endpoint for each in ledger.requests if overlaps([outage], each.at)}
-        return len({each.tenant or each for each in failed if not each.streak(outage.since)})
+        failed = {
+            each.delivery.endpoint
+            for each in ledger.requests
+            if overlaps([outage], each.at) and each.at <= at and not each.follows_an_acceptance
+        }
+        return len({each.tenant or each for each in failed if not each.own_streak(outage.since)})
 
     return [each for each in ledger.proxy_outages if count_customers(each) >= 5]
 
 
-def _counted(ledger, failures, at):
+def counted(ledger, failures, at):
     """Return the failures that count against their endpoint at that time."""
-    ours = _recognised_outages(ledger)
+    ours = recognised_outages(ledger, at)
     return [
         each
         for each in failures
@@ -134,7 +141,7 @@ def _left_waiting(ledger, endpoint, deliveries, at):
         if _has_request(delivery.requests, at, deadline) or ledger.end_of(delivery) < deadline:
             continue
         is_probed = overlaps(_times_probed(ledger, endpoint), at + 0.001, deadline)
-        if not (is_probed or ledger.is_stopped(delivery, at, deadline)):
+        if not (is_probed or ledger.may_wait(delivery, at, deadline)):
             yield deadline, f"{delivery} has not been tried since {format_time(at)}"
 
 
@@ -175,7 +182,7 @@ def an_ordered_endpoint_keeps_its_five_attempts(_, endpoint):
 
 @promise
 def a_down_endpoint_gets_one_probe_a_minute(ledger, endpoint):
-    down = _times_down(ledger, endpoint, surely=True)
+    down = times_down(ledger, endpoint, surely=True)
     known = [Span(each.since + JOB_DELAY, each.until) for each in down]
     for _, later in _hasty_probes(endpoint, known):
         yield later.at, later
@@ -189,7 +196,10 @@ def a_success_moves_what_failed_twice_without_one(ledger, endpoint):
     successes = endpoint.successes
 
     def has_failed_twice(delivery, at):
-        times = [each.at for each in delivery.requests_until(at)]
+        requests = delivery.requests_until(at)
+        times = [each.at for each in requests]
+        if any(each.follows_an_acceptance for each in requests[-2:]):  # it may keep its schedule
+            return False
         return len(times) >= 2 and not any(times[-2] <= each <= times[-1] for each in successes)
 
     for at in successes:
@@ -199,7 +209,7 @@ def a_success_moves_what_failed_twice_without_one(ledger, endpoint):
 
 @promise
 def a_success_moves_all_that_waited_for_a_down_endpoint(ledger, endpoint):
-    for down in _times_down(ledger, endpoint, surely=True):
+    for down in times_down(ledger, endpoint, surely=True):
         if down.until in endpoint.successes and down.until - down.since > JOB_DELAY:
             waiting = ledger.waiting(endpoint, down.until)
             yield from _left_waiting(ledger, endpoint, waiting, down.until)
@@ -207,7 +217,7 @@ def a_success_moves_all_that_waited_for_a_down_endpoint(ledger, endpoint):
 
 @promise
 def all_that_our_outage_delayed_follows_it(ledger, endpoint):
-    for outage in _recognised_outages(ledger):
+    for outage in recognised_outages(ledger):
         waiting = ledger.waiting(endpoint, outage.until)
         hit = [each for each in waiting if _has_request(each.requests, outage.since, outage.until)]
         yield from _left_waiting(ledger, endpoint, hit, outage.until)
@@ -218,7 +228,7 @@ def a_passed_test_or_an_edit_brings_a_probe(ledger, endpoint):
     for at in () if endpoint.is_ordered else endpoint.repairs:
         deadline = at + MINUTE + JOB_DELAY
         has_one_to_send = any(
-            _allowed_from(each, at) == at and not ledger.is_stopped(each, at, deadline)
+            _allowed_from(each, at) == at and not ledger.may_wait(each, at, deadline)
             for each in ledger.waiting(endpoint, at)
         )
         is_probed = _has_request(endpoint.requests, at, deadline)
@@ -242,7 +252,7 @@ def a_new_event_waits_only_for_an_endpoint_that_is_down_or_rests(ledger, endpoin
     for delivery in () if endpoint.is_ordered else endpoint.deliveries:
         period = delivery.published_at, delivery.published_at + MINUTE / 2
         may_wait = overlaps(probed + ledger.proxy_outages, *period)
-        may_wait |= ledger.is_stopped(delivery, *period)
+        may_wait |= ledger.may_wait(delivery, *period)
         if not (may_wait or _has_request(delivery.requests, *period)):
             yield period[1], delivery
 
@@ -265,7 +275,7 @@ def probes_go_on_while_an_untried_event_waits(ledger, endpoint):
     for earlier, later in () if endpoint.is_ordered else pairwise(endpoint.requests):
         since = later.at - MINUTE * 1.5
         for delivery in ledger.waiting(endpoint, since) if earlier.at < since else ():
-            if not (delivery.requests_until(since) or ledger.is_stopped(delivery, since, later.at)):
+            if not (delivery.requests_until(since) or ledger.may_wait(delivery, since, later.at)):
                 yield later.at, delivery
 
 
@@ -279,28 +289,28 @@ def untried_events_follow_the_end_of_a_rest(ledger, endpoint):
 # Nothing is given up in silence
 
 
-def _mail_about(ledger, endpoint, says):
+def mail_about(ledger, endpoint, says):
     title = re.compile(f"Your webhook endpoint {endpoint.name} ({says})")
     return [each for each in ledger.mail if each.tenant and title.match(each.title)]
 
 
 def _times_of_loss_mail(ledger, tenant):
     endpoints = [each for each in ledger.endpoints if each.tenant == tenant]
-    return sorted({mail.at for each in endpoints for mail in _mail_about(ledger, each, _LOSS)})
+    return sorted({mail.at for each in endpoints for mail in mail_about(ledger, each, _LOSS)})
 
 
 def _has_incident_told(ledger, endpoint, death, deadline):
     """Whether the customer had heard of a trouble, and not of its end before the death."""
-    for mail in _mail_about(ledger, endpoint, _BLAME):
-        ends = [each.at for each in _mail_about(ledger, endpoint, "works again")]
+    for mail in mail_about(ledger, endpoint, BLAME):
+        ends = [each.at for each in mail_about(ledger, endpoint, "works again")]
         if mail.at <= deadline and not any(mail.at < each < death.at for each in ends):
             return True
-    accounts = _mail_about(ledger, endpoint, "works again, but")
+    accounts = mail_about(ledger, endpoint, "works again, but")
     return any(death.at < each.at <= deadline for each in accounts)
 
 
 def _count_mailed_losses(ledger, endpoint, until):
-    titles = [each.title for each in _mail_about(ledger, endpoint, _LOSS) if each.at <= until]
+    titles = [each.title for each in mail_about(ledger, endpoint, _LOSS) if each.at <= until]
     return sum(int(re.search(r"(\d+) event", each)[1]) for each in titles)
 
 
@@ -322,9 +332,9 @@ def a_customer_is_mailed_about_each_dead_letter(ledger, endpoint):
 
 @promise
 def mail_counts_a_dead_letter_once_and_after_ten_minutes(ledger, endpoint):
-    for mail in _mail_about(ledger, endpoint, _LOSS):
+    for mail in mail_about(ledger, endpoint, _LOSS):
         deaths = [each for each in ledger.deaths(endpoint) if each.at <= mail.at - 10 * MINUTE]
-        if _count_mailed_losses(ledger, endpoint, mail.at) > len(_counted(ledger, deaths, mail.at)):
+        if _count_mailed_losses(ledger, endpoint, mail.at) > len(counted(ledger, deaths, mail.at)):
             yield mail.at, mail
 
 
@@ -350,11 +360,13 @@ def an_incident_with_dead_letters_is_never_withdrawn(ledger, endpoint):
         incidents = [each.span for each in _incidents_of(look, endpoint)]
         spans = [Span(each.since, each.until + RELAPSE_WITHIN) for each in incidents]
         streak = [each.at for each in endpoint.streak(death.at) if each.delivery is death.delivery]
+        if death.follows_an_acceptance:
+            continue
         if death.at - streak[0] > MINUTE and not overlaps(spans, streak[0], death.at):
             yield look.at, death
 
 
-def _alerts_about(ledger, endpoint):
+def alerts_about(ledger, endpoint):
     title = re.compile(rf"\d+% of the latest attempts for .*{endpoint.name}")
     return [each for each in ledger.mail if title.match(each.title)]
 
@@ -363,7 +375,11 @@ def _alerts_about(ledger, endpoint):
 def operators_hear_only_of_sustained_trouble(ledger, endpoint):
     failures = [each.at for each in endpoint.requests if not each.is_success]
     for mail in ledger.mail:
-        if mail.tenant or endpoint.name not in mail.title or "paused" in mail.title:
+        if (
+            mail.tenant
+            or endpoint.name not in mail.title
+            or re.search("paused|blocked", mail.title)
+        ):
             continue
         earlier = [at for at in failures if at <= mail.at]
         if len(earlier) < 2 or mail.at - earlier[0] < 10 * MINUTE or _LOSS in mail.title:
@@ -377,10 +393,10 @@ def _has_evidence(ledger, endpoint, at):
     """Whether a failure counts against it that came lately, or since its last success."""
     recent = [each for each in endpoint.requests if at - 6 * MINUTE <= each.at <= at]
     failures = [each for each in recent if not each.is_success] + endpoint.streak(at)
-    return bool(_counted(ledger, failures, at))
+    return bool(counted(ledger, failures, at))
 
 
-def _written_from(ledger, mail):
+def written_from(ledger, mail):
     """Return the earliest time of its writing: it may have waited behind an earlier message."""
     earlier = [each.at for each in ledger.mail if each.tenant == mail.tenant and each.at < mail.at]
     return earlier[-1] if earlier and mail.at - earlier[-1] < 11 * MINUTE else mail.at
@@ -388,12 +404,13 @@ def _written_from(ledger, mail):
 
 @promise
 def our_wrong_events_and_outages_count_against_no_endpoint(ledger, endpoint):
-    for mail in _mail_about(ledger, endpoint, _BLAME) + _alerts_about(ledger, endpoint):
-        times = _written_from(ledger, mail), mail.at
+    for mail in mail_about(ledger, endpoint, BLAME) + alerts_about(ledger, endpoint):
+        times = written_from(ledger, mail), mail.at
         if not any(_has_evidence(ledger, endpoint, at) for at in times):
             yield mail.at, mail
     for look in ledger.looks:
         is_blocked = overlaps(ledger.proxy_outages, look.at - 6 * MINUTE, look.at)
+        is_blocked |= overlaps(endpoint.bans, look.at - 11 * MINUTE, look.at)
         is_blamed = look.health.get(endpoint) == "failing" and not is_blocked
         if is_blamed and not _has_evidence(ledger, endpoint, look.at):
             yield look.at, "its health is failing"
@@ -415,30 +432,11 @@ def a_week_of_daily_failures_pauses(_, endpoint):
     for request in endpoint.requests:
         at = request.at
         streak = [
-            each for each in endpoint.streak(at) if each.status and not each.delivery.is_notice
+            each for each in endpoint.own_streak(at) if each.status and not each.delivery.is_notice
         ]
         streak = [each for each in streak if not overlaps(endpoint.pauses, each.at, at + MINUTE)]
         if _time_failing(streak) > 7 * DAY - MINUTE:
             yield at, request
-
-
-@promise
-def mail_shows_our_doubt_if_no_endpoint_has_answered(ledger, endpoint):
-    def is_in_doubt(at, with_rejections):
-        failures = _counted(ledger, endpoint.streak(at), at)
-        failures = [each for each in failures if with_rejections or not ledger.is_final(each)]
-        since = min((each.at for each in failures), default=inf)
-        answers = [each.at for each in ledger.requests if each.status and each.at <= at]
-        answered_at = max(answers, default=-inf)
-        tried = [each for each in ledger.requests if answered_at < each.at <= at]
-        has_others = any(each.delivery.endpoint is not endpoint for each in tried)
-        return has_others and answered_at < since <= at
-
-    for mail in _mail_about(ledger, endpoint, _BLAME):
-        # An earlier rejection is part of the same failure only if it is recent or had an incident.
-        readings = product((_written_from(ledger, mail), mail.at), (True, False))
-        if (_DOUBT in mail.text) not in starmap(is_in_doubt, readings):
-            yield mail.at, mail
 
 
 # What can never be sent is finished
@@ -496,7 +494,7 @@ def an_event_gets_at_most_twice_the_requests_of_its_schedule(ledger, endpoint):
 @promise
 def a_dead_endpoint_with_many_events_gets_three_requests_for_two(ledger, endpoint):
     """With fewer events than one a minute, the probes alone can be more."""
-    for down in _times_down(ledger, endpoint, surely=True):
+    for down in times_down(ledger, endpoint, surely=True):
         began_at = endpoint.streak(down.since)[0].at
         events = sum(began_at - 1 <= each.published_at < down.until for each in endpoint.deliveries)
         requests = sum(began_at <= each.at < down.until for each in endpoint.requests)
@@ -506,6 +504,6 @@ def a_dead_endpoint_with_many_events_gets_three_requests_for_two(ledger, endpoin
 
 @promise
 def nothing_is_mailed_twice(ledger, endpoint):
-    for earlier, later in pairwise(_mail_about(ledger, endpoint, "")):
+    for earlier, later in pairwise(mail_about(ledger, endpoint, "")):
         if (earlier.title, earlier.text) == (later.title, later.text):
             yield later.at, later

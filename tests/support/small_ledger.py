@@ -7,6 +7,8 @@ was given up. Times are seconds since the history began. Nothing of the product 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cached_property
 from math import inf
 
 MINUTE = 60
@@ -35,11 +37,20 @@ def overlaps(spans, since, until=None):
 
 
 @dataclass(eq=False)
+class Trouble:
+    """Something that a history has injected. Each failed request has one."""
+
+    words: str
+    error: str = "connect"  # of the requests that it leaves without an answer
+
+
+@dataclass(eq=False)
 class Request:
     at: float
     delivery: Delivery
     status: int | None  # None if no answer came
     retry_after: float = 0
+    trouble: Trouble | None = None
 
     @property
     def is_success(self):
@@ -49,9 +60,18 @@ class Request:
     def is_first(self):
         return self is self.delivery.requests[0]
 
+    @cached_property
+    def follows_an_acceptance(self):
+        """Whether it is a further failure of an event, since whose first another was accepted."""
+        is_rest = self.status == 429 and self.retry_after
+        if self.is_success or self.is_first or is_rest:
+            return False
+        since = self.delivery.requests[0].at
+        return any(since <= each.at <= self.at for each in self.delivery.endpoint.acceptances)
+
     def __str__(self):
         asks = f", retry after {self.retry_after} s" if self.retry_after else ""
-        return f"{self.delivery} gets {self.status or 'no answer'}{asks}"
+        return f"{self.delivery} gets {self.status or self.trouble.error}{asks}"
 
 
 @dataclass(eq=False)
@@ -88,6 +108,7 @@ class Endpoint:
         is_ordered: it has five attempts, whereas the others have ``three-days``.
         requests: all but tests.
         repairs: when it passed a test, or got a new URL or credential.
+        bans: when the workers' settings forbade its URL.
     """
 
     id: str
@@ -100,6 +121,11 @@ class Endpoint:
     repairs: list[float] = field(default_factory=list)
     pauses: list[Span] = field(default_factory=list)
     automatic_pauses: list[float] = field(default_factory=list)
+    bans: list[Span] = field(default_factory=list)
+
+    @property
+    def acceptances(self):
+        return [each for each in self.requests if each.is_success and not each.delivery.is_notice]
 
     @property
     def successes(self):
@@ -109,6 +135,10 @@ class Endpoint:
         """Return the failures since the last success, as they stood at that time."""
         since = max((each for each in self.successes if each <= at), default=-inf)
         return [each for each in self.requests if since <= each.at <= at and not each.is_success]
+
+    def own_streak(self, at):
+        """The same, without those that may be their event's own."""
+        return [each for each in self.streak(at) if not each.follows_an_acceptance]
 
 
 @dataclass
@@ -147,6 +177,7 @@ class SmallLedger:
     has_guides_settings: bool
     retention: float
     dead_letter_retention: float
+    began_at: datetime
     tenants_with_contacts: set[str] = field(default_factory=set)
     endpoints: list[Endpoint] = field(default_factory=list)
     holds: list[Span] = field(default_factory=list)
@@ -158,6 +189,10 @@ class SmallLedger:
     @property
     def requests(self):
         return [each for endpoint in self.endpoints for each in endpoint.requests]
+
+    def minute_of(self, text):
+        """Return a time that a message gives in UTC."""
+        return (datetime.fromisoformat(f"{text}Z") - self.began_at).total_seconds()
 
     def is_final(self, request):
         """Whether the answer ends its delivery, whatever is left of its schedule."""
@@ -197,6 +232,11 @@ class SmallLedger:
         endpoint = delivery.endpoint
         holds = self.holds if delivery.type == WRONG_TYPE else []
         return overlaps([*endpoint.pauses, *holds, Span(endpoint.removed_at)], since, until)
+
+    def may_wait(self, delivery, since, until):
+        """Whether it was stopped, or our settings were in its way, or had been just before."""
+        bans = [Span(each.since, each.until + 11 * MINUTE) for each in delivery.endpoint.bans]
+        return self.is_stopped(delivery, since, until) or overlaps(bans, since, until)
 
     def is_known_as_wrong(self, delivery, at):
         """Whether it is on hold at that time, or has been discarded."""

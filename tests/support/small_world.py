@@ -16,7 +16,6 @@ from support.ledger import RETENTION
 from support.small_ledger import (
     ABOUT_THE_ENDPOINT,
     DAY,
-    HOUR,
     MINUTE,
     Delivery,
     Endpoint,
@@ -26,6 +25,7 @@ from support.small_ledger import (
     Request,
     SmallLedger,
     Span,
+    Trouble,
     overlaps,
 )
 from support.workers import SteppedWorker
@@ -81,10 +81,14 @@ class SmallWorld(BaseWorld):
             settings = partial(settings, dead_letter_retention_days=dead_letter_days)
         super().__init__(url, settings, endpoint_keyring, make_worker=_Worker, **options)
         self.ledger = SmallLedger(
-            has_guides_settings, RETENTION.days * DAY, (dead_letter_days or inf) * DAY
+            has_guides_settings,
+            RETENTION.days * DAY,
+            (dead_letter_days or inf) * DAY,
+            self.simulation.now,
         )
         self.servers = defaultdict(lambda: accept)
-        self.bad_events = {}  # the status that each gets from a server that works
+        self.troubles = defaultdict(lambda: Trouble("it has no route for notices"))  # by endpoint
+        self.bad_events = {}  # the status that each gets from a server that works, and its trouble
         self.simulation.root.prepare_threshold = 0
         self._start = self.simulation.now
         self._mail_times = set()
@@ -193,24 +197,29 @@ class SmallWorld(BaseWorld):
         name = urlsplit(outgoing.url).hostname.partition(".")[0]
         endpoint = next(each for each in ledger.endpoints if each.name == name)
         if "Fencepost-Test" in headers:
-            status, retry_after = self._answer(endpoint, None)
+            status, retry_after, trouble = self._answer(endpoint, None)
             if status == 200:
                 endpoint.repairs.append(self.now)
         else:
             type_ = headers["Fencepost-Event-Type"]
             delivery = self._find_delivery(endpoint, headers["webhook-id"], type_)
-            status, retry_after = self._answer(endpoint, delivery)
-            self._see_request(Request(self.now, delivery, status, retry_after))
+            status, retry_after, trouble = self._answer(endpoint, delivery)
+            self._see_request(Request(self.now, delivery, status, retry_after, trouble))
         if status is None:
-            return AttemptResult(None, ErrorClass.CONNECT, "503", detail={"proxy": True})
+            return AttemptResult(
+                None, ErrorClass(trouble.error), "no answer", detail={"proxy": True}
+            )
         asks = (("Retry-After", str(retry_after)),) if retry_after else ()
         return AttemptResult(status, headers=asks, detail={"proxy": True})
 
     def _answer(self, endpoint, delivery):
         if overlaps(self.ledger.proxy_outages, self.now):
-            return None, 0
+            return None, 0, self.troubles["proxy"]
         status, retry_after = self.servers[endpoint](delivery)
-        return self.bad_events.get(delivery, 200) if status == 200 else status, retry_after
+        if status != 200:
+            return status, retry_after, self.troubles[endpoint]
+        status, trouble = self.bad_events.get(delivery, (200, None))
+        return status, 0, trouble
 
     def _see_request(self, request):
         """Mail is looked for on both sides of each time that the manual names."""
@@ -224,7 +233,7 @@ class SmallWorld(BaseWorld):
                 self.expect_mail(17 * MINUTE)
         elif self.ledger.is_spent(delivery):
             self.expect_mail(8 * MINUTE, 11 * MINUTE, 45 * MINUTE)
-        elif not was_failing or self.now - earlier[0].at > 3 * HOUR:
+        elif len(delivery.requests) < 4 or self.now - earlier[0].at > 10 * MINUTE:
             self.expect_mail(11 * MINUTE)
 
     def see_mail(self, tenant, title, text):

@@ -117,6 +117,7 @@ class BaseWorld:
 
     def __init__(self, url, settings, endpoint_keyring, **options):
         self._open = ExitStack()
+        self._people = {}
         settings = partial(settings, **SETTINGS)
         self._enter(patch.object(Producer, "new_id", self._new_event_id))
         self.simulation = Simulation(url, settings, endpoint_keyring, (), **options)
@@ -164,6 +165,25 @@ class BaseWorld:
             rows += page["data"]
         return rows
 
+    def person(self, tenant):
+        """Return the operator, or a tenant's customer. They log in again after a while."""
+        known = self._people.get(tenant)
+        if known is None or self.simulation.now - known.since > timedelta(minutes=25):
+            self._people[tenant] = self._log_in(tenant)
+        return self._people[tenant]
+
+    def _log_in(self, tenant):
+        client = self._app.test_client()
+        if tenant is None:
+            with self.simulation.root.transaction():
+                session = logins.open_session(self.simulation.root, self._dana.id)
+            client.set_cookie("fencepost_session", session)
+            return Person(client, self.simulation.now)
+        link = self.calls.post(f"/tenants/{tenant}/portal-link", json={})["url"]
+        response = client.post(link, data={"csrf_token": form_token(client.get(link).text)})
+        base = re.match(r".*/portal(/~[^/]+)?", response.location)[0]
+        return Person(client, self.simulation.now, base, "customer")
+
     def _take_mail(self, _url, message, **_):
         recipient = message["To"]
         tenant = None if recipient == OPERATORS_ADDRESS else recipient.partition("@")[0]
@@ -182,32 +202,10 @@ class World(BaseWorld):
         self.ledger = Ledger(lambda: self.simulation.now)
         self.judge = Judge(self.ledger, self)
         self.receivers = {}
-        self._people = {}
         self._unsendable_since = {}
         self._seen_requests = 0
         self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
         self.simulation.beat()
-
-    # Screens
-
-    def person(self, tenant):
-        """Return the operator, or a tenant's customer. They log in again after a while."""
-        known = self._people.get(tenant)
-        if known is None or self.ledger.now - known.since > timedelta(minutes=25):
-            self._people[tenant] = self._log_in(tenant)
-        return self._people[tenant]
-
-    def _log_in(self, tenant):
-        client = self._app.test_client()
-        if tenant is None:
-            with self.simulation.root.transaction():
-                session = logins.open_session(self.simulation.root, self._dana.id)
-            client.set_cookie("fencepost_session", session)
-            return Person(client, self.ledger.now)
-        link = self.calls.post(f"/tenants/{tenant}/portal-link", json={})["url"]
-        response = client.post(link, data={"csrf_token": form_token(client.get(link).text)})
-        base = re.match(r".*/portal(/~[^/]+)?", response.location)[0]
-        return Person(client, self.ledger.now, base, "customer")
 
     # Time
 

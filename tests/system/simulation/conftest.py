@@ -1,0 +1,20 @@
+from contextlib import closing, contextmanager
+
+import pytest
+
+from support.small_world import SmallWorld
+
+
+@pytest.fixture
+def new_small_world(fresh_database, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+
+    @contextmanager
+    def make(**options):
+        with (
+            fresh_database() as url,
+            closing(SmallWorld(url, settings, endpoint_keyring, **options)) as world,
+        ):
+            yield world
+
+    return make
