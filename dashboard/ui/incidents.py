@@ -173,7 +173,7 @@ def label_place(place: Place) -> str:
     return portal_or_dashboard_noun(_LABEL_BY_PLACE[place])
 
 
-def _place_url(report: IncidentReport, place: Place) -> str:
+def _place_url(report: IncidentReport, place: Place) -> str | None:
     account = report.account
     sub = report.subscription
     if place is Place.PASSED_BY:
@@ -186,14 +186,20 @@ def _place_url(report: IncidentReport, place: Place) -> str:
         if is_portal_request():
             return url_for("events.index", passed_by=sub.id, **period)
         return url_for("deliveries.index", sub=sub.id, unsent=1, picked=NOTHING_PICKED, **period)
+    # The portal narrows only to what has failed, which is never cancelled or erased.
+    if is_portal_request() and place is not Place.DEAD and _has_older(report, place):
+        return None
     return delivery_list_url(place_filter(report, place))
+
+
+def _has_older(report: IncidentReport, place: Place) -> bool:
+    return any(each.count_in(place) for each in report.account.older)
 
 
 def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
     """Return the filter that lists the deliveries in one place of an incident's account."""
     scope = _place_filter_with_older(report, place)
-    can_narrow = place is Place.DEAD or not is_portal_request()  # its "failed" is never cancelled
-    if can_narrow and any(each.count_in(place) for each in report.account.older):
+    if _has_older(report, place):
         return replace(scope, state=(State.DLQ,), since=report.incident.began_at)
     return scope
 

@@ -12,9 +12,19 @@ from collections import Counter
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from support.ledger import DAY, HOUR, MINUTE, PAUSE_AFTER, RETENTION, SECOND, require
+from support.ledger import (
+    DAY,
+    HOUR,
+    MINUTE,
+    PAUSE_AFTER,
+    RETENTION,
+    SECOND,
+    Snapshot,
+    is_older,
+    require,
+)
 
 ALERTS_EVERY = 20 * SECOND
 TOLD_AFTER = 10 * MINUTE
@@ -22,7 +32,8 @@ RELAPSE_WITHIN = 15 * MINUTE
 CALM_AFTER = 22 * MINUTE  # the time for a relapse, and that over which failures are counted
 
 _PLACES = ("arrived", "waiting", "held", "dead", "discarded", "erased", "passed_by")
-_REASSURANCE = re.compile(r"[Nn]othing is missing|No event was lost")
+_NOTHING_AT_ALL = re.compile(r"[Nn]othing is missing")
+_REASSURANCE = re.compile(rf"{_NOTHING_AT_ALL.pattern}|No event was lost|outage lost nothing")
 _NUMBER = r"(\d+|an)(?: later)?(?: events?)?"
 _CLAIMS = {
     "missing": re.compile(rf"missed (?:up to )?{_NUMBER}"),
@@ -96,10 +107,11 @@ class Judge:
             places["late"] = len(ledger.late(endpoint))
             places["on_hold"] = sum(not owed.is_erased for owed in ledger.on_hold(endpoint))
             places["to_fetch"] = len(ledger.to_fetch(endpoint, self.trouble_since(endpoint)))
-            places["to_close"] = sum(
-                owed.is_closed is False for owed in ledger.at(endpoint, "erased")
-            )
-            endpoint.snapshots.append((ledger.now, places))
+            to_close = [owed for owed in ledger.at(endpoint, "erased") if owed.is_closed is False]
+            places["to_close"] = len(to_close)
+            dead = [(owed.died_at, "dead") for owed in ledger.at(endpoint, "dead")]
+            dead += [(owed.died_at, "to_close") for owed in to_close if owed.died_at]
+            endpoint.snapshots.append(Snapshot(ledger.now, places, dead))
 
     # States, health and stages
 
@@ -139,11 +151,12 @@ class Judge:
                     ledger.expire(event)
 
     def _current_streak(self, endpoint):
-        """The failures since the last success, but for those of an incident that is over."""
+        """The endpoint's own failures since its last success and its last incident."""
         listed = self.incidents.get(endpoint, ())
         ends = [each.recovered_at + RELAPSE_WITHIN for each in listed if each.recovered_at]
         ends = [end for end in ends if end <= self._ledger.now]
-        return [at for at in endpoint.failure_streak if at >= max(ends, default=at)]
+        streak = [at for at in endpoint.failure_streak if at in endpoint.sure_failures]
+        return [at for at in streak if at >= max(ends, default=at)]
 
     def _is_down(self, endpoint):
         """Whether the endpoint has failed so much that it must have an open incident."""
@@ -202,7 +215,7 @@ class Judge:
             require(endpoint.stop, "stage", details)
         if endpoint.removed_at:
             return
-        lacks = [places for at, places in endpoint.snapshots if at >= incident.began_at]
+        lacks = [places for at, places, _ in endpoint.snapshots if at >= incident.began_at]
         if incident.stage == "settled":
             require(incident.recovered_at, "settled means that nothing is left to do", details)
             if ledger.now - incident.settled_at < 3 * SECOND:
@@ -211,7 +224,7 @@ class Judge:
         if incident.stage == "recovered":
             is_done = [
                 not any(places[name] for name in ("waiting", "held", "dead", "erased", "to_fetch"))
-                for at, places in endpoint.snapshots
+                for at, places, _ in endpoint.snapshots
                 if at >= ledger.now - 3 * MINUTE
             ]
             is_long_done = len(is_done) > 5 and all(is_done)
@@ -229,14 +242,28 @@ class Judge:
         page = person.read(f"/incidents/{incident.id}")
         self.check_banner(person, page)
         self._check_headline(endpoint, incident, text_of(page, "headline", "h1"))
+        older = self._count_older(endpoint, incident)
         for name, url, count in _TILE.findall(page):
-            require(int(count) == account[name], "page and API agree", f"{name} {count} {account}")
-            if int(count) and name != "touched":
+            most = account[name] - older[name]
+            may_have_died = account.get("erased", 0) if name in {"touched", "erased"} else 0
+            is_right = most - may_have_died <= int(count) <= most
+            require(is_right, "page and API agree", f"{name} {count} {account} {older}")
+            is_listed = person.role == "operator" or name == "dead" or int(count) == account[name]
+            if int(count) and name != "touched" and is_listed:
                 self._check_rows(endpoint, name, html.unescape(url), int(count), person)
+
+    def _count_older(self, endpoint, incident):
+        """Count by place what the API's account includes, and the page names apart."""
+        ledger = self._ledger
+        dead = [] if incident.settled_at else ledger.at(endpoint, "dead")
+        closed = ledger.at(endpoint, "discarded", "erased")
+        closed = [owed for owed in closed if owed.changed_at >= incident.began_at]
+        older = [owed for owed in dead + closed if is_older(owed, incident.began_at)]
+        return Counter((ledger.place(endpoint, owed) for owed in older), touched=len(older))
 
     def _check_account(self, endpoint, incident, account):
         ledger = self._ledger
-        details = f"{endpoint.name} has {dict(endpoint.snapshots[-1][1])}, not {account}"
+        details = f"{endpoint.name} has {dict(endpoint.snapshots[-1].places)}, not {account}"
         total = sum(account.get(name, 0) for name in _PLACES)
         require(account["touched"] == total, "each event is in one place", account)
         if incident.settled_at and not endpoint.removed_at:
@@ -269,8 +296,7 @@ class Judge:
         """Check that a count links to a list of exactly the rows that it counts."""
         require(url, "a figure opens its rows", f"{name} has no link")
         page = person.open(url)
-        _, _, path, query, _ = urlsplit(url)
-        rows = self._screens.api_list(f"/{path.rpartition('/')[2]}?{query}")
+        rows = self._screens.api_list(_in_api(url))
         ids = [row.get("event_id", row["id"]) for row in rows]
         places = Counter(self._ledger.place(endpoint, endpoint.owed[id_]) for id_ in ids)
         require(places == {name: count}, "a figure opens its rows", f"{url} has {places}")
@@ -298,10 +324,9 @@ class Judge:
         until = ledger.now
         if incident.settled_at:
             until = max(incident.settled_at, _end_of(incident, ledger) + RELAPSE_WITHIN)
-        places = endpoint.snapshots[-1][1]
         is_over = bool(incident.recovered_at) and not self._is_down(endpoint)
         given_up = _given_up(endpoint, incident, until, ledger.now)
-        fault = _fault_in_words(words, places, given_up, is_over)
+        fault = _fault_in_words(words, endpoint.snapshots[-1], incident, given_up, is_over)
         require(not fault, "headline", f"{details}: {fault}")
 
     def _check_timeline(self, endpoint, incident, timeline):
@@ -513,10 +538,13 @@ class Judge:
         """The words must have been true at some moment while the mail was written or waited."""
         faults = ["it has not recovered"]
         for incident in self.incidents[endpoint]:
-            for then, places in endpoint.snapshots if incident.recovered_at else ():
+            for snapshot in endpoint.snapshots if incident.recovered_at else ():
+                then = snapshot.at
                 if max(incident.recovered_at + RELAPSE_WITHIN, at - 2 * DAY) <= then <= at + MINUTE:
                     given_up = _given_up(endpoint, incident, then)
-                    faults.append(_fault_in_words(words, places, given_up, is_over=True))
+                    faults.append(
+                        _fault_in_words(words, snapshot, incident, given_up, is_over=True)
+                    )
         is_forgotten = not self.incidents[endpoint] or at < self._ledger.now - RETENTION
         require(is_forgotten or None in faults, "each mail is true", f"{details}: {faults[-1]}")
 
@@ -606,22 +634,38 @@ class Judge:
             require(not is_left_worried, "a recovery is mailed", details)
 
 
+def _in_api(url):
+    """Return the API's address of the list on a page."""
+    parts = urlsplit(url)
+    things = parts.path.rpartition("/")[2]
+    query = dict(parse_qsl(parts.query))
+    query.pop("picked", None)
+    if query.pop("unsent", None):
+        things, query["passed_by"] = "events", query.pop("sub")
+    if query.pop("status", None) == "failed":
+        query |= {"state": "dlq", "discarded": "0"}
+    return f"/{things}?{urlencode(query)}"
+
+
 def _end_of(incident, ledger):
     return incident.recovered_at or ledger.now
 
 
 def _given_up(endpoint, incident, until, now=None):
-    """Count what was given up in an incident, and had not been sent again by ``now``."""
+    """Count what an incident has given up, and had not been sent again by ``now``."""
+    return Counter(
+        each.how
+        for each in endpoint.given_up
+        if incident.began_at <= each.at <= until and not is_older(each, incident.began_at)
+        if not each.taken_back_at or each.taken_back_at > (now or until)
+    )
 
-    def count(entries):
-        return Counter(how for at, how, _ in entries if incident.began_at <= at <= until)
 
-    taken_back = [each for each in endpoint.taken_back if each[2] <= (now or until)]
-    return count(endpoint.given_up) - count(taken_back)
-
-
-def _fault_in_words(words, places, given_up, is_over):
+def _fault_in_words(words, snapshot, incident, given_up, is_over):
     """Return what is untrue in a sentence about what an endpoint lacks, or None."""
+    places = snapshot.places if incident.settled_at else snapshot.without_older(incident.began_at)
+    if _NOTHING_AT_ALL.search(words) and places != snapshot.places:
+        return "it lacks older dead letters"
     surely = places["late"] + places["held"] + places["dead"] + places["to_fetch"]
     at_most = surely + places["waiting"] - places["late"]
     said = {

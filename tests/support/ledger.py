@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from itertools import pairwise
+from typing import NamedTuple
 
 RETENTION = timedelta(days=7)
 PAUSE_AFTER = timedelta(days=5)
@@ -55,12 +56,39 @@ class Event:
 
 
 @dataclass(eq=False)
+class GivenUp:
+    """That an event will not arrive. ``how`` is discarded, erased, passed_by or expired."""
+
+    at: datetime
+    how: str
+    died_at: datetime | None = None
+    taken_back_at: datetime | None = None
+
+
+class Snapshot(NamedTuple):
+    """What an endpoint lacked at one time. ``dead`` has each dead letter's time and place."""
+
+    at: datetime
+    places: Counter
+    dead: list[tuple[datetime, str]]
+
+    def without_older(self, began_at):
+        return self.places - Counter(place for at, place in self.dead if at < began_at)
+
+
+def is_older(entry, began_at):
+    """Whether it had died before an incident began."""
+    return entry.died_at is not None and entry.died_at < began_at
+
+
+@dataclass(eq=False)
 class Owed:
     """An event that was meant for an endpoint.
 
     Attributes:
         state: waiting, arrived, dead, discarded, passed_by or filtered.
         queued_at: when workers first ran after it was published.
+        died_at: when it became a dead letter, unless it has been replayed since.
         is_due: it must be sent as soon as nothing holds it back.
         follows_by: when it is due at the latest, after good news of its endpoint.
         is_closed: somebody has given up on it, although it was erased or had passed by.
@@ -77,6 +105,8 @@ class Owed:
     attempts: int = 0
     queued_at: datetime | None = None
     failures: list[datetime] = field(default_factory=list)
+    died_at: datetime | None = None
+    given_up: GivenUp | None = None
     was_sent: bool = False
     was_replayed: bool = False
     is_due: bool = True
@@ -139,7 +169,6 @@ class Hold:
 class RetryableFailure:
     at: datetime
     is_first: bool  # of its event
-    is_of_bad_event: bool
 
 
 @dataclass(eq=False)
@@ -147,7 +176,7 @@ class Outage:
     """The time in which an endpoint is down."""
 
     since: datetime
-    is_known: bool = False  # the workers' jobs have run since
+    is_known: bool = False  # the workers have noticed it
     probed_at: datetime | None = None
 
 
@@ -168,15 +197,16 @@ class Endpoint:
     owed: dict[str, Owed] = field(default_factory=dict)
     tests: dict[str, Owed] = field(default_factory=dict)
     failures: list[datetime] = field(default_factory=list)
+    sure_failures: list[datetime] = field(default_factory=list)  # that are not an event's own
     successes: list[datetime] = field(default_factory=list)
+    accepted_at: datetime | None = None  # the last success but for tests and notices
+    own_failure_at: datetime | None = None  # the last that may have been its event's own
     deaths: list[datetime] = field(default_factory=list)  # that it caused, but not of notices
     retryable: list[RetryableFailure] = field(default_factory=list)
     outage: Outage | None = None
-    last_outage: Outage | None = None
     filter_failures: list[datetime] = field(default_factory=list)
-    given_up: list[tuple[datetime, str, str]] = field(default_factory=list)  # when, how, by whom
-    taken_back: list[tuple[datetime, str, datetime]] = field(default_factory=list)  # and when
-    snapshots: list[tuple[datetime, Counter]] = field(default_factory=list)
+    given_up: list[GivenUp] = field(default_factory=list)
+    snapshots: list[Snapshot] = field(default_factory=list)
 
     @property
     def stop(self):
@@ -212,13 +242,15 @@ class Endpoint:
         ends = [*self.successes[-1:], self.resumed_at, self.excused_at]
         return all(each < at for each in ends if each)
 
-    def is_bad_event(self, owed):
-        """Whether it had kept failing beside the last success, and no outage explains that."""
-        if owed.attempts == 1 or not self.successes:
+    def may_be_bad(self, owed):
+        """Whether the endpoint has accepted another event since this one began to fail."""
+        if owed.attempts == 1 or self.accepted_at is None:
             return False
-        if self.last_outage and owed.failures[0] >= self.last_outage.since - MINUTE:
-            return False
-        return self.successes[-1] - owed.failures[0] >= 30 * SECOND
+        return owed.failures[1 - owed.attempts] <= self.accepted_at
+
+    @property
+    def has_bad_events(self):
+        return bool(self.own_failure_at) and self.own_failure_at >= self.successes[-1]
 
     def filters_out(self, event):
         return self.has_filter and event.total is not None and event.total <= 100
@@ -352,7 +384,7 @@ class Ledger:
     def owe(self, endpoint, event, state="waiting"):
         self.events[event.id] = event
         if (earlier := endpoint.owed.get(event.id)) and earlier.is_closed:
-            self._take_back(endpoint, earlier, "passed_by")
+            earlier.given_up.taken_back_at = self.now
         owed = Owed(event, state, self.now, self.now)
         (endpoint.tests if event.is_test else endpoint.owed)[event.id] = owed
         return owed
@@ -361,16 +393,15 @@ class Ledger:
         for endpoint in self.endpoints:
             for owed in endpoint.owed.values():
                 if owed.state == "discarded" and not owed.queued_at:
-                    self._discard_at_fan_out(endpoint, owed)
+                    self._discard_at_fan_out(owed)
                 owed.queued_at = owed.queued_at or self.now
                 if owed.state == "waiting" and not endpoint.max_attempts:
                     self._age(endpoint, owed)
         self._aged_at = self.now
 
-    def _discard_at_fan_out(self, endpoint, owed):
+    def _discard_at_fan_out(self, owed):
         """An event in the outbox is discarded by the workers, later than it was asked for."""
-        endpoint.given_up.remove((owed.changed_at, "discarded", "operator"))
-        self.give_up(endpoint, [owed], "operator")
+        owed.changed_at = owed.died_at = owed.given_up.at = owed.given_up.died_at = self.now
 
     def _age(self, endpoint, owed):
         """A pause or a hold stops the three days, from when the event is due."""
@@ -384,16 +415,18 @@ class Ledger:
         owed.is_due |= self.now > owed.retry_by + JOB_DELAY
         owed.is_due |= self.now > (owed.follows_by or self.now)
 
-    def see_jobs_run(self):
-        """The workers have learnt which endpoints are down, and which are back."""
+    def see_jobs_run(self, is_said_down):
+        """The workers have learnt which endpoints are down, and which are back.
+
+        Bad events make an endpoint down later or never, so then the product is asked.
+        """
         for endpoint in self.endpoints:
             if not (outage := endpoint.outage):
                 continue
             if endpoint.has_only_failed_since(outage.since) and not self.is_held(endpoint):
-                outage.is_known = True
+                outage.is_known |= not endpoint.has_bad_events or is_said_down(endpoint)
                 continue
             endpoint.outage = None
-            endpoint.last_outage = outage
             if outage.is_known and any(at > outage.since for at in endpoint.successes):
                 waiting = self.at(endpoint, "waiting")
                 self._call(owed for owed in waiting if not self.holds_on(owed.event))
@@ -426,7 +459,7 @@ class Ledger:
             is_open = owed.state in {"waiting", "dead"} and owed.is_closed is False
             require(not is_open, "retention keeps what is unfinished", owed)
             if owed.state == "passed_by" and not owed.is_closed:
-                endpoint.given_up.append((owed.since, "expired", "retention"))
+                endpoint.given_up.append(GivenUp(owed.since, "expired"))
 
     # What people asked for
 
@@ -470,7 +503,7 @@ class Ledger:
                 self.backfill(endpoint, owed.event)
                 continue
             if owed.state == "discarded":
-                self._take_back(endpoint, owed, "discarded")
+                owed.given_up.taken_back_at = self.now
             if owed.state != "waiting":
                 owed.attempts = 0
                 owed.least_age = owed.most_age = NO_TIME
@@ -479,7 +512,7 @@ class Ledger:
             owed.is_due = True
             self._move(owed, "waiting")
 
-    def give_up(self, endpoint, entries, by):
+    def give_up(self, endpoint, entries):
         for owed in entries:
             if owed.is_erased or owed.state == "passed_by":
                 owed.is_closed = True
@@ -488,7 +521,8 @@ class Ledger:
                 how = "discarded"
                 self._move(owed, "discarded")
             owed.changed_at = self.now
-            endpoint.given_up.append((self.now, how, by))
+            owed.given_up = GivenUp(self.now, how, owed.died_at)
+            endpoint.given_up.append(owed.given_up)
 
     def withdraw_failures_of_wrong_events(self):
         for endpoint in self.endpoints:
@@ -496,13 +530,10 @@ class Ledger:
             if failed and all(owed.is_wrong for owed in failed):
                 endpoint.excused_at = self.now
 
-    def _take_back(self, endpoint, owed, how):
-        """An event that was given up is sent after all."""
-        endpoint.taken_back.append((owed.changed_at, how, self.now))
-
     def _move(self, owed, state):
         owed.state = state
         owed.changed_at = self.now
+        owed.died_at = (owed.died_at or self.now) if state in {"dead", "discarded"} else None
 
     # What receivers got
 
@@ -552,6 +583,8 @@ class Ledger:
             self._move(owed, "arrived")
             self._call_what_failed_twice(endpoint)
             endpoint.successes.append(self.now)
+            if not owed.event.is_addressed:
+                endpoint.accepted_at = self.now
             return
         is_rejected = status in {404, 410, 422}
         if is_rejected:
@@ -559,19 +592,19 @@ class Ledger:
         elif not endpoint.max_attempts and endpoint.kind != "ordered":
             self._see_retryable_failure(endpoint, owed)
         is_final = is_rejected or owed.attempts == endpoint.max_attempts or owed.is_out_of_time
+        if status != 410 and endpoint.may_be_bad(owed):
+            endpoint.own_failure_at = self.now
+        else:
+            endpoint.sure_failures.append(self.now)
         self._fail(endpoint, owed, "dead" if is_final else "waiting", self.now)
         if status == 410 and endpoint.state == "active":
             self.stop(endpoint, "off" if endpoint.off_when_gone else "paused", "gone")
 
     def _see_retryable_failure(self, endpoint, owed):
-        failure = RetryableFailure(self.now, owed.attempts == 1, endpoint.is_bad_event(owed))
-        endpoint.retryable.append(failure)
+        endpoint.retryable.append(RetryableFailure(self.now, owed.attempts == 1))
         run = [each for each in endpoint.retryable if endpoint.has_only_failed_since(each.at)]
         is_wide = sum(each.is_first for each in run) >= 3 or len(run) >= 50
-        has_bad_events = any(each.is_of_bad_event for each in run)
-        is_in_doubt = has_bad_events and run[0].at - endpoint.successes[-1] <= 5 * MINUTE
-        down_after = 15 * MINUTE if is_in_doubt else MINUTE
-        if is_wide and self.now - (since := run[0].at) >= down_after:
+        if is_wide and self.now - (since := run[0].at) >= MINUTE:
             endpoint.outage = endpoint.outage or Outage(since)
 
     def see_last_requests(self, endpoint, since, read_end):
@@ -580,6 +613,7 @@ class Ledger:
             has_just_failed = owed.failed_at and owed.failed_at >= since
             if has_just_failed and owed.may_be_out_of_time and read_end(owed.event):
                 self._move(owed, "dead")
+                owed.died_at = owed.failed_at
                 endpoint.deaths.append(owed.failed_at)
 
     def _fail(self, endpoint, owed, state, at):
@@ -588,6 +622,7 @@ class Ledger:
         if state == "dead" and not owed.event.is_addressed:
             endpoint.deaths.append(at)
         self._move(owed, state)
+        owed.died_at = owed.died_at and at
 
     def apply_filter(self, endpoint, read_end):
         """A filter is applied just before an event's first attempt, which no receiver sees.
@@ -604,6 +639,7 @@ class Ledger:
             if event.total is None:
                 self._fail(endpoint, owed, "dead", at)
                 endpoint.filter_failures.append(at)
+                endpoint.sure_failures.append(at)
             else:
                 self._move(owed, "filtered")
 

@@ -14,7 +14,7 @@ from datetime import timedelta
 from urllib.parse import parse_qs, urlsplit
 
 from support.judge import text_of
-from support.ledger import FILTER, Endpoint, Event, Hold, require
+from support.ledger import FILTER, Endpoint, Event, Hold, is_older, require
 from support.world import FAULTS, Receiver, forms_of
 
 TENANT_OF_SLOT = ("acme", "acme", "birch", None, "*")
@@ -33,6 +33,7 @@ WAITS = {
     "six days": 6 * 86400,
     "eight days": 8 * 86400,
 }
+_OLDER = re.compile(r'name="older"\s+value="(?P<count>\d+)"(?P<required> required)?')
 WEIGHTS = {}
 """How often each action is chosen, by name."""
 
@@ -226,7 +227,7 @@ class People:
 
         if rng.random() < 0.4:  # unlike the dialog, a script can discard when nothing would be sent
             self.calls.post(f"/tenants/{tenant}/resume", json={"waiting": "discard"})
-            self._discard_what_waits(would_send(), "operator")
+            self._discard_what_waits(would_send())
             self.ledger.resume_tenant(tenant)
             return f"A script resumes the tenant {tenant}, and discards what waits."
         path = f"/tenants/{tenant}/confirm/resume"
@@ -250,13 +251,13 @@ class People:
         press = _Press(self, person, "/resume", number_in, held)
         told = press.run(page, self._meanwhile(endpoint, rng, may_pause=False), **choice)
         if discards:
-            self._discard_what_waits(endpoints(), person.role)
+            self._discard_what_waits(endpoints())
         return (", and discards what waits" if discards else "") + told
 
-    def _discard_what_waits(self, endpoints, role):
+    def _discard_what_waits(self, endpoints):
         ledger = self.ledger
         for each in endpoints:
-            ledger.give_up(each, ledger.at(each, "held"), role)
+            ledger.give_up(each, ledger.at(each, "held"))
             for test in each.tests.values():
                 if test.state == "waiting":
                     test.state = "discarded"
@@ -333,7 +334,9 @@ class People:
         operator = self.world.person(None)
         page = operator.read(f"/holds/{hold.id}/confirm/release")
         freed = [
-            owed for _, owed in ledger.unsent("waiting") if ledger.holds_on(owed.event) == [hold]
+            owed
+            for endpoint, owed in ledger.unsent("waiting")
+            if ledger.holds_on(owed.event) == [hold] and not ledger.is_held(endpoint)
         ]
         least = sum(not owed.is_erased for owed in freed)  # an erased one may have died unseen
         shown = _number(text_of(page, "hold-waiting", "strong"))
@@ -378,7 +381,7 @@ class People:
             event.is_discarded = True
         for each, owed in unsent:
             if not owed.is_closed:
-                ledger.give_up(each, [owed], "operator")
+                ledger.give_up(each, [owed])
         ledger.withdraw_failures_of_wrong_events()
         return (
             f"{told or ''} The operator discards {eligible} + {awaiting} of {types} since {since}."
@@ -479,7 +482,7 @@ class People:
         if not dead or any(owed.state == "waiting" for owed in erased):
             return None
         self._start("discards", self._draft("discards", endpoint), len(dead))
-        ledger.give_up(endpoint, dead, "operator")
+        ledger.give_up(endpoint, dead)
         return f"The operator discards the {len(dead)} dead letters of {endpoint.name}."
 
     def _draft(self, things, endpoint):
@@ -545,7 +548,8 @@ class People:
             return self._sent_by(endpoint, incident)
 
         def counted():
-            return [owed for owed in missing() if not self.ledger.stays_deferred(endpoint, owed)]
+            own = _own(missing(), incident)
+            return [owed for owed in own if not self.ledger.stays_deferred(endpoint, owed)]
 
         def number_in(page):
             label = _form_for(page, "/send-missing").label
@@ -555,10 +559,11 @@ class People:
             return _number(label)
 
         press = _Press(self, person, "/send-missing", number_in, counted, self._fresh(endpoint))
+        press.ticks_older = rng.random() < 0.5
         told = press.run(page, self._meanwhile(endpoint, rng, may_pause=True))
         if press.form:
             self.world.simulation.finish_bulk_actions()
-            self.ledger.send_again(endpoint, missing())
+            self.ledger.send_again(endpoint, press.chosen_of(missing(), incident))
             if press.form.label.startswith(("Resume", "Turn on")):
                 self.ledger.resume(endpoint)
         return f"The {person.role} presses “{form.label}” on an incident of {endpoint.name}{told}."
@@ -626,11 +631,15 @@ class People:
         def may_be_closed():
             return sum(owed.is_closed is None for owed in erased)
 
-        press = _Press(self, person, "/discard-missing", number_in, lost, may_be_closed)
+        def counted():
+            return _own(lost(), incident)
+
+        press = _Press(self, person, "/discard-missing", number_in, counted, may_be_closed)
+        press.ticks_older = rng.random() < 0.5
         dialog = person.open(html.unescape(link[1]))
         told = press.run(dialog, self._meanwhile(endpoint, rng, may_pause=False))
         self.world.simulation.finish_bulk_actions()
-        ledger.give_up(endpoint, lost(), person.role)
+        ledger.give_up(endpoint, press.chosen_of(lost(), incident))
         return f"The {person.role} discards what {endpoint.name} has missed{told}."
 
 
@@ -651,12 +660,19 @@ class _Press:
         self._affected = affected
         self._slack = slack
         self.form = None
+        self.ticks_older = False
 
     def _read(self, page):
         shown, due = self._number_in(page), len(self._affected())
         require(due - self._slack() <= shown <= due, "a button's number", f"{shown}, not {due}")
         self.form = _form_for(page, self._path)
+        if (tick := _OLDER.search(page)) and (self.ticks_older or tick["required"]):
+            self.form.fields["older"] = tick["count"]
         return shown
+
+    def chosen_of(self, entries, incident):
+        """Older dead letters are included only with their tick."""
+        return entries if self.form and "older" in self.form.fields else _own(entries, incident)
 
     def run(self, page, meanwhile, **fields):
         """Press it, and again if asked. ``form`` is then the one that was carried out, if any."""
@@ -676,6 +692,10 @@ class _Press:
         due = len(self._affected()) - self._slack()
         require(due <= shown, "a button does no more than it says", f"{due}, not {shown}")
         return told
+
+
+def _own(entries, incident):
+    return [owed for owed in entries if not is_older(owed, incident.began_at)]
 
 
 def _form_for(page, path):

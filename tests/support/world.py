@@ -240,11 +240,14 @@ class World(BaseWorld):
         had_outage = any(each.outage for each in ledger.endpoints)
         notices = len(ledger.notices)
         self.simulation.run_jobs("upkeep")
-        ledger.see_jobs_run()
+        ledger.see_jobs_run(self._is_said_down)
         may_defer = had_outage or bool(ledger.holds)
         if self.simulation.has_events_to_fan_out:
             return self._note_notices(were_active, notices) or may_defer
         return may_defer and self.send()
+
+    def _is_said_down(self, endpoint):
+        return 'data-testid="down"' in self.person(None).read(f"/subscriptions/{endpoint.id}")
 
     def send(self):
         """Return whether the workers had anything to do."""
@@ -277,7 +280,7 @@ class World(BaseWorld):
                 if each["subscription_id"] != endpoint.id:
                     continue
                 if each["discarded_at"]:
-                    ledger.give_up(endpoint, [owed], "a worker")
+                    ledger.give_up(endpoint, [owed])
                 elif each["dead_at"]:
                     waited = ledger.now - self._unsendable_since.setdefault(owed, ledger.now)
                     require(waited < 2 * HOUR, "what can never be sent is finished", owed)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from support import histories, judge, ledger, small_judge, small_ledger
+from support import histories, judge, ledger, small_judge, small_ledger, small_messages
 from support.people import WEIGHTS, People
 from support.world import Receiver, World
 
@@ -114,7 +114,7 @@ def test_endpoint_with_bad_events_is_down_only_after_15_minutes(new_world):
         assert not all(owed.was_sent for owed in shop.owed.values())
 
 
-@pytest.mark.parametrize("module", [ledger, judge, small_ledger, small_judge])
+@pytest.mark.parametrize("module", [ledger, judge, small_ledger, small_judge, small_messages])
 def test_ledger_and_judge_import_no_product_code(module):
     imported = {
         getattr(node, "module", None) or node.names[0].name
@@ -124,6 +124,7 @@ def test_ledger_and_judge_import_no_product_code(module):
     assert {name for name in imported if name.startswith(("fencepost", "support", "psycopg"))} <= {
         "support.ledger",
         "support.small_ledger",
+        "support.small_messages",
     }
 
 
