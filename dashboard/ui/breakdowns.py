@@ -103,8 +103,7 @@ def _build_cells(report: IncidentReport, group: _Group, suffix: str) -> Mapping[
     cells = {}
     for place, count in counts.items():
         url = None
-        if group.fields:
-            scope = replace(incidents.place_filter(report, place), **group.fields)
-            url = incidents.delivery_list_url(scope)
+        if group.fields and (scope := incidents.place_filter(report, place)):
+            url = incidents.delivery_list_url(replace(scope, **group.fields))
         cells[incidents.label_place(place)] = Cell(f"{count:,}{suffix}", url)
     return cells

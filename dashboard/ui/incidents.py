@@ -186,22 +186,18 @@ def _place_url(report: IncidentReport, place: Place) -> str | None:
         if is_portal_request():
             return url_for("events.index", passed_by=sub.id, **period)
         return url_for("deliveries.index", sub=sub.id, unsent=1, picked=NOTHING_PICKED, **period)
-    # The portal narrows only to what has failed, which is never cancelled or erased.
-    if is_portal_request() and place is not Place.DEAD and _has_older(report, place):
-        return None
-    return delivery_list_url(place_filter(report, place))
+    scope = place_filter(report, place)
+    return scope and delivery_list_url(scope)
 
 
-def _has_older(report: IncidentReport, place: Place) -> bool:
-    return any(each.count_in(place) for each in report.account.older)
-
-
-def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
-    """Return the filter that lists the deliveries in one place of an incident's account."""
+def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter | None:
+    """Return the filter that lists the deliveries in one place of an account, if one does."""
     scope = _place_filter_with_older(report, place)
-    if _has_older(report, place):
-        return replace(scope, state=(State.DLQ,), since=report.incident.began_at)
-    return scope
+    if not any(each.count_in(place) for each in report.account.older):
+        return scope
+    if is_portal_request() and place is not Place.DEAD:  # its "failed" is never cancelled
+        return None
+    return replace(scope, state=(State.DLQ,), since=report.incident.began_at)
 
 
 def older_url(report: IncidentReport) -> str:
