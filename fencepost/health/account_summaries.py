@@ -19,14 +19,12 @@ class Lack(NamedTuple):
     @property
     def in_words(self) -> str:
         """The counts as a table's cell. It says "nothing" only after a full count."""
-        clauses = []
-        if self.missing:
-            clauses.append(format_count_with_noun(self.missing, "event"))
-        if self.erased:
-            clauses.append(f"{self.erased:,} erased")
-        if self.older:
-            clauses.append(f"{self.older:,} older")
-        text = " and ".join(clauses)
+        clauses = (
+            (self.missing, format_count_with_noun(self.missing, "event")),
+            (self.erased, f"{self.erased:,} erased"),
+            (self.older, f"{self.older:,} older"),
+        )
+        text = " and ".join(words for count, words in clauses if count)
         if self.is_cut:
             return f"at least {text}" if text else "not known"
         return text or "nothing"

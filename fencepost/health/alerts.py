@@ -192,19 +192,15 @@ class ThresholdBreach:
     since: datetime | None = None
 
 
-def find_blocked_delivery_breaches(unhealthy: UnhealthySubscriptions) -> Sequence[ThresholdBreach]:
+def find_blocked_delivery_breaches(unhealthy: UnhealthySubscriptions) -> Iterator[ThresholdBreach]:
     """For each reason that blocks deliveries, measure how many subscriptions it affects."""
-    measurements = []
     for reason, affected in unhealthy.problems_by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
             example, problem = affected[0]
             others = f" and {len(affected) - 1:,} more" if affected[1:] else ""
             note = f"{example.subscription_full_name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
-            measurements.append(
-                ThresholdBreach(AlertKind.DELIVERIES_BLOCKED, key, float(len(affected)), note)
-            )
-    return measurements
+            yield ThresholdBreach(AlertKind.DELIVERIES_BLOCKED, key, float(len(affected)), note)
 
 
 def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[ThresholdBreach]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Final
 from urllib.parse import urlsplit
@@ -25,6 +25,7 @@ MIN_ENDPOINTS_OF_HOST: Final = 5
 CORRELATED_FAILURE_WINDOW: Final = timedelta(minutes=15)
 """Hosts that begin to fail within this time may have a common cause."""
 
+_CAUSE: Final = attrgetter("error", "status")
 _COMMON_CAUSE_BY_STATUS: Final = dict.fromkeys(
     (401, 403), "the workers' clock and outgoing IP address"
 )
@@ -121,38 +122,28 @@ def causes_from_tallies(
     judged: Mapping[UUID, Whose] = MappingProxyType({}),
 ) -> list[FailureCause]:
     """Sum failure counts by cause, leaving out the subscriptions that are not in ``origins``."""
-    dead_by_cause = _group_tallies_by_cause(dead, origins)
-    retrying_by_cause = _group_tallies_by_cause(retrying, origins)
     hosts = {origin: urlsplit(origin).hostname for origin in set(origins.values())}
-    causes = []
-    for error, status in dead_by_cause | retrying_by_cause:
-        dead_tallies = dead_by_cause[error, status]
-        retrying_tallies = retrying_by_cause[error, status]
-        all_tallies = dead_tallies + retrying_tallies
-        subs = frozenset(each.subscription_id for each in all_tallies)
-        has_endpoint = any(each.subscription_id not in removed for each in dead_tallies)
-        cause = FailureCause(
-            error,
-            status,
-            dead=sum(each.count for each in dead_tallies),
-            retrying=sum(each.count for each in retrying_tallies),
-            subscription_ids=subs,
-            began=_first_failure_by_host(
-                (hosts[origins[each.subscription_id]], each.first_at) for each in all_tallies
-            ),
-            last_at=max(each.last_at for each in all_tallies),
-            is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
-            judgements=frozenset(judged[id_] for id_ in subs if id_ in judged),
-        )
-        causes.append(cause)
-    return _sort_by_subscription_count(causes)
-
-
-def _group_tallies_by_cause(
-    tallies: Iterable[DeadLetterTally], subscriptions: Container[UUID]
-) -> defaultdict[tuple[str, int], list[DeadLetterTally]]:
-    known = (each for each in tallies if each.error and each.subscription_id in subscriptions)
-    return group_by(known, lambda each: (each.error, each.status))
+    parts = []
+    for is_dead, all_tallies in ((True, dead), (False, retrying)):
+        known = (each for each in all_tallies if each.error and each.subscription_id in origins)
+        for (error, status), tallies in group_by(known, _CAUSE).items():
+            subs = frozenset(each.subscription_id for each in tallies)
+            count = sum(each.count for each in tallies)
+            starts = ((hosts[origins[each.subscription_id]], each.first_at) for each in tallies)
+            has_endpoint = any(id_ not in removed for id_ in subs)
+            part = FailureCause(
+                error,
+                status,
+                dead=count if is_dead else 0,
+                retrying=0 if is_dead else count,
+                subscription_ids=subs,
+                began=_first_failure_by_host(starts),
+                last_at=max(each.last_at for each in tallies),
+                is_replayable=is_dead and has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
+                judgements=frozenset(judged[id_] for id_ in subs if id_ in judged),
+            )
+            parts.append(part)
+    return _sum_by_cause(parts)
 
 
 def merge_causes(
@@ -161,15 +152,14 @@ def merge_causes(
     """Add up the causes of several nodes, counting each subscription and host only once."""
     if len(causes_per_node) == 1:
         return causes_per_node[0]
-    rows = (row for each in causes_per_node for row in each.rows)
-    by_cause = group_by(rows, lambda row: (row.error, row.status))
     return MostWidespreadCauses(
-        _sort_by_subscription_count(map(_sum_identical_causes, by_cause.values()))[:maximum],
+        _sum_by_cause(row for each in causes_per_node for row in each.rows)[:maximum],
         all(each.is_exact and len(each.rows) < maximum for each in causes_per_node),
     )
 
 
-def _sort_by_subscription_count(causes: Iterable[FailureCause]) -> list[FailureCause]:
+def _sum_by_cause(parts: Iterable[FailureCause]) -> list[FailureCause]:
+    causes = map(_sum_identical_causes, group_by(parts, _CAUSE).values())
     return sorted(causes, key=lambda each: (-each.subscription_count, each.error, each.status))
 
 

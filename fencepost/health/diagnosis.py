@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from itertools import chain
 from typing import Final, NamedTuple
 from uuid import UUID
 
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.reasons import (
     CUSTOMER_HOLD_REASON,
     GENERIC_SENDER_FAULT_REASON,
@@ -133,9 +133,8 @@ class HealthDiagnosis:
     @property
     def is_turned_off(self) -> bool:
         """Whether the subscription counts as paused only because it is turned off."""
-        return self.health is HealthStatus.PAUSED and {p.reason.code for p in self.problems} == {
-            "off"
-        }
+        codes = {each.reason.code for each in self.problems}
+        return self.health is HealthStatus.PAUSED and codes == {"off"}
 
     @classmethod
     def merge_across_nodes(cls, parts: Sequence[HealthDiagnosis]) -> HealthDiagnosis:
@@ -145,9 +144,7 @@ class HealthDiagnosis:
             return ranked[0]
         return replace(
             ranked[0],
-            problems=_first_problem_per_reason(
-                chain.from_iterable(part.problems for part in ranked)
-            ),
+            problems=_first_problem_per_reason(each for part in ranked for each in part.problems),
             failed=sum(part.failed for part in parts),
             delivered=sum(part.delivered for part in parts),
             dead=sum(part.dead for part in parts),
@@ -192,17 +189,9 @@ def diagnose_subscription(facts: SubscriptionHealthFacts) -> HealthDiagnosis:
     health = _health_from_delivery_waits(waits, facts)
     if incident is None or incident.health == HealthStatus.HEALTHY:
         return HealthDiagnosis(health, _sort_problems_by_severity(waits), facts.name, facts.tenant)
-    worst_health = min(
-        health, HealthStatus(incident.health), key=_HEALTH_RANK_WORST_FIRST.__getitem__
-    )
-    all_problems = (
-        _sort_problems_by_severity([*waits, incident.cause_as_problem])
-        if waits
-        else (incident.cause_as_problem,)
-    )
     return HealthDiagnosis(
-        worst_health,
-        all_problems,
+        min(health, HealthStatus(incident.health), key=_HEALTH_RANK_WORST_FIRST.__getitem__),
+        _sort_problems_by_severity([*waits, incident.cause_as_problem]),
         facts.name,
         facts.tenant,
         incident.failed,
@@ -256,9 +245,7 @@ def diagnose_tenants(
     tenants: Iterable[Tenant], subscriptions: Iterable[HealthDiagnosis]
 ) -> dict[str, HealthDiagnosis]:
     """Return the health of each tenant that was not removed: the worst of its subscriptions'."""
-    by_tenant: defaultdict[str | None, list[HealthDiagnosis]] = defaultdict(list)
-    for diagnosis in subscriptions:
-        by_tenant[diagnosis.tenant].append(diagnosis)
+    by_tenant = group_by(subscriptions, lambda each: each.tenant)
     return {
         one.id: _diagnose_tenant(one, by_tenant[one.id]) for one in tenants if not one.removed_at
     }
@@ -312,11 +299,8 @@ class UnhealthySubscriptions:
 
     def problems_by_reason(self) -> Mapping[Reason, Sequence[tuple[HealthDiagnosis, Problem]]]:
         """Group the problems by reason."""
-        groups: dict[Reason, list[tuple[HealthDiagnosis, Problem]]] = {}
-        for diagnosis in self.found.values():
-            for problem in diagnosis.problems:
-                groups.setdefault(problem.reason, []).append((diagnosis, problem))
-        return groups
+        pairs = ((each, problem) for each in self.found.values() for problem in each.problems)
+        return dict(group_by(pairs, lambda pair: pair[1].reason))
 
 
 def count_by_health_and_reason(diagnoses: Iterable[HealthDiagnosis]) -> Counter[str]:

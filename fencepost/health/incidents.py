@@ -338,9 +338,7 @@ class Incident:
             self.outage_since = None  # or repeated probes with one bad event would make it down
         elif outcome.excused_by:
             self.has_bad_events = True
-            self.last_success_at = max(
-                outcome.excused_by, self.last_success_at or outcome.excused_by
-            )
+            self._note_success(outcome.excused_by)
         elif outcome.cause and outcome.delivery_id:
             if self.is_of_own_events or not self._has_failed_since_resume:
                 self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
@@ -437,7 +435,7 @@ class Incident:
         # An earlier success is not a probe's, but that of a request from before the rest.
         if self.rests_since and successes.at >= self.rests_since + PROBE_INTERVAL:
             self._end_rest(successes.at)
-        self.last_success_at = max(successes.at, self.last_success_at or successes.at)
+        self._note_success(successes.at)
         if self.cause in FILTER_OR_TRANSFORM_ERRORS and has_expression:
             # A filter or transform fails before any request, so an older delivery's request can
             # still succeed afterwards. Only a newer delivery shows that the expression works again.
@@ -454,6 +452,9 @@ class Incident:
         if not self.is_last_outcome_success:
             self.succeeding_since = successes.at
 
+    def _note_success(self, at: datetime) -> None:
+        self.last_success_at = max(at, self.last_success_at or at)
+
     def open_if_failing_enough(self, at: datetime) -> None:
         """Open or reopen the incident if the failures have reached a threshold."""
         if self._fails_enough_to_open:
@@ -467,11 +468,8 @@ class Incident:
             last = self.minutes.pop()
         else:
             last = MinuteOutcomeCounts(start, 0, 0, 0)
-        self.minutes.append(
-            MinuteOutcomeCounts(
-                last.at, last.failed + failed, last.delivered + delivered, last.dead + dead
-            )
-        )
+        counts = (last.failed + failed, last.delivered + delivered, last.dead + dead)
+        self.minutes.append(MinuteOutcomeCounts(last.at, *counts))
         self.failed += failed
         self.delivered += delivered
         self.dead += dead
@@ -645,9 +643,7 @@ class Incident:
         """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
         self.health = self._subscription_health
         self.update_pause_time()
-        self.review_at = (
-            None if self.closed_at else min(self._times_to_reevaluate(now), default=None)
-        )
+        self.review_at = min(self._times_to_reevaluate(now), default=None)
 
     @property
     def _subscription_health(self) -> HealthStatus:
@@ -655,16 +651,10 @@ class Incident:
         if self._is_recovering and not has_expression_error:
             return HealthStatus.RECOVERING
         if self.is_open:
-            is_stopped = (
-                self._fails_every_time
-                or self._mostly_fails
-                or (has_expression_error and self.streak > 0)
-            )
-            return (
-                HealthStatus.FAILING
-                if is_stopped and not self.is_excused
-                else HealthStatus.DEGRADED
-            )
+            is_stuck = has_expression_error and self.streak > 0
+            is_stopped = self._fails_every_time or self._mostly_fails or is_stuck
+            is_failing = is_stopped and not self.is_excused
+            return HealthStatus.FAILING if is_failing else HealthStatus.DEGRADED
         # After a filter or transform fails, the subscription stays degraded until its dead letters
         # are replayed or discarded.
         if has_expression_error and self.opened_at:
@@ -676,12 +666,8 @@ class Incident:
             return HealthStatus.HEALTHY
         if self.recovered_at:
             return HealthStatus.RECOVERING
-        has_only_failures = self.streak > 0 and not self.delivered
-        return (
-            HealthStatus.DEGRADED
-            if self._exceeds_healthy_failure_rate or has_only_failures
-            else HealthStatus.HEALTHY
-        )
+        is_degraded = self._exceeds_healthy_failure_rate or (self.streak and not self.delivered)
+        return HealthStatus.DEGRADED if is_degraded else HealthStatus.HEALTHY
 
     @property
     def _is_recovering(self) -> bool:
@@ -691,6 +677,8 @@ class Incident:
         return is_calm and self.success_streak >= FAILURES_TO_OPEN_INCIDENT
 
     def _times_to_reevaluate(self, now: datetime) -> Iterator[datetime]:
+        if self.closed_at:
+            return
         if self.minutes:
             yield datetime.fromtimestamp(self.minutes[0].at, UTC) + FAILURE_RATE_WINDOW + _MINUTE
         if self._may_recover:

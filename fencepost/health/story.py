@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
+from functools import partial
 from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries import customer_wording
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health.account import Account
@@ -279,23 +280,17 @@ class _IncidentTimelineBuilder:
         if self._for_customer:
             return "You"
         kind, _, name = actor.partition(" ")
-        return (
-            _PHRASE_BY_ACTOR_KIND[kind].format(name)
-            if name and kind in _PHRASE_BY_ACTOR_KIND
-            else actor
-        )
+        phrase = _PHRASE_BY_ACTOR_KIND.get(kind)
+        return phrase.format(name) if phrase and name else actor
 
     def failure_entries(self) -> Iterator[IncidentTimelineEntry]:
         first = self._report.first_failure
         last = self._report.last_failure
+        kind = IncidentTimelineEntryKind.FIRST_FAILURE
         if first is None:
-            yield IncidentTimelineEntry(
-                self._incident.began_at, IncidentTimelineEntryKind.FIRST_FAILURE, "First failure"
-            )
+            yield IncidentTimelineEntry(self._incident.began_at, kind, "First failure")
         else:
-            yield self._failure_entry(
-                first, IncidentTimelineEntryKind.FIRST_FAILURE, "First failure"
-            )
+            yield self._failure_entry(first, kind, "First failure")
         if last and last != first:
             label = "Latest failure" if self._incident.is_open else "Last failure"
             yield self._failure_entry(last, IncidentTimelineEntryKind.LAST_FAILURE, label)
@@ -344,10 +339,8 @@ class _IncidentTimelineBuilder:
             HistoryStepKind.REMOVED: "The endpoint was removed",
             HistoryStepKind.REASSIGNED: "The endpoint was given to a tenant",
         }
-        if (
-            step.kind == HistoryStepKind.OPENED
-            and step.at - self._incident.began_at < _SAME_MOMENT_TOLERANCE
-        ):
+        is_at_once = step.at - self._incident.began_at < _SAME_MOMENT_TOLERANCE
+        if step.kind == HistoryStepKind.OPENED and is_at_once:
             return None
         return summaries.get(step.kind)
 
@@ -363,10 +356,8 @@ class _IncidentTimelineBuilder:
 
     def _find_actor_of_step(self, step: IncidentHistoryStep, name: str) -> str | None:
         for action in self._report.actions:
-            if (
-                action.action == name
-                and abs(action.created_at - step.at) < _AUDIT_ENTRY_MATCH_WINDOW
-            ):
+            is_near = abs(action.created_at - step.at) < _AUDIT_ENTRY_MATCH_WINDOW
+            if action.action == name and is_near:
                 return action.actor
         return None
 
@@ -378,31 +369,23 @@ class _IncidentTimelineBuilder:
         endpoints = int(step.note or 0)
         others = "other endpoint" if endpoints == 1 else f"{endpoints} other endpoints"
         is_mailed = any(message.tenant for message in self._report.mail)
+        entry = partial(IncidentTimelineEntry, step.at, step.kind)
         if self._for_customer:
             if endpoints:
-                yield IncidentTimelineEntry(
-                    step.at, step.kind, f"We sent a notice to your {others}"
-                )
+                yield entry(f"We sent a notice to your {others}")
         elif tenant is None:
-            yield IncidentTimelineEntry(step.at, step.kind, "An alert was published")
+            yield entry("An alert was published")
         elif endpoints:
-            yield IncidentTimelineEntry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
+            yield entry(f"A notice went to {tenant}'s {others}")
         elif is_mailed or step.note is None:  # 0.4.0 did not record who got a notice
-            yield IncidentTimelineEntry(step.at, step.kind, f"A notice for {tenant} was published")
+            yield entry(f"A notice for {tenant} was published")
         else:
             why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."
-            yield IncidentTimelineEntry(
-                step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True
-            )
+            yield entry(f"Nobody at {tenant} was told", why, is_bad=True)
 
     def entries_for_emails(self) -> Iterator[IncidentTimelineEntry]:
         """Yield one entry for each group of e-mails with the same minute, content and status."""
-        groups: defaultdict[tuple[object, ...], list[MailSendingStatus]] = defaultdict(list)
-        for message in self._report.mail:
-            minute = message.created_at.replace(second=0, microsecond=0)
-            key = (minute, self._quote_mail_titles(message), message.state, message.last_error)
-            groups[key].append(message)
-        for messages in groups.values():
+        for messages in group_by(self._report.mail, self._mail_key).values():
             first = messages[0]
             summary = _MAIL_STATE_TEMPLATES[first.state].format(
                 to=", ".join(dict.fromkeys(one.recipient for one in messages))
@@ -415,6 +398,10 @@ class _IncidentTimelineBuilder:
                 " ".join(filter(None, sentences)),
                 is_bad=first.state in {"failed", "retrying"},
             )
+
+    def _mail_key(self, message: MailSendingStatus) -> tuple[object, ...]:
+        minute = message.created_at.replace(second=0, microsecond=0)
+        return minute, self._quote_mail_titles(message), message.state, message.last_error
 
     def _quote_mail_titles(self, message: MailSendingStatus) -> str:
         incident_items = (
@@ -460,9 +447,8 @@ class _IncidentTimelineBuilder:
         incident = self._incident
         if incident.settled_at and incident.recovered_at and not self._report.account.missing:
             duration_ms = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
-            is_whole = replace(
-                self._report.account, later=0, is_fan_out_behind=False
-            ).have_all_arrived
+            then = replace(self._report.account, later=0, is_fan_out_behind=False)
+            is_whole = then.have_all_arrived
             what = "Nothing was missing any more" if is_whole else "Nothing was left to send"
             summary = f"{what}, {format_duration(duration_ms)} after it began"
             yield IncidentTimelineEntry(

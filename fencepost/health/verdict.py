@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -10,6 +9,7 @@ from functools import cached_property
 from typing import Final, Literal, NamedTuple
 from uuid import UUID
 
+from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.reasons import (
     DOUBT_BY_WHOSE,
     REASON_BY_CODE,
@@ -269,10 +269,8 @@ class Verdict:
     @cached_property
     def host_outages(self) -> Mapping[str, Sequence[UUID]]:
         """The hosts on which many subscriptions fail, with those, the most first."""
-        by_host = defaultdict(list)
-        for id_, problem in self.failing.items():
-            if problem.reason.code in _HOST_ERRORS and id_ in self.hosts:
-                by_host[self.hosts[id_]].append(id_)
+        ids = (id_ for id_, each in self.failing.items() if each.reason.code in _HOST_ERRORS)
+        by_host = group_by((id_ for id_ in ids if id_ in self.hosts), self.hosts.__getitem__)
         ranked = sorted(by_host.items(), key=lambda each: -len(each[1]))
         return {host: ids for host, ids in ranked if len(ids) >= MIN_ENDPOINTS_OF_HOST}
 
