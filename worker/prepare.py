@@ -39,11 +39,10 @@ from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
-from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import check_custom_headers
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.signing import SIGNATURE_SCHEMES, SignatureFormat
-from fencepost.subscriptions.urls import check_url, explain_ban_by_settings
+from fencepost.subscriptions.urls import ForbiddenBySettingsError, check_stored_url
 
 log = logging.getLogger(__name__)
 
@@ -467,31 +466,27 @@ class DeliveryPreparer:
         except (KeyUnavailableError, UndecryptableError) as error:
             return self._settlement_for_decryption_error(claimed, error)
         except InvalidInputError as error:
-            return self._settlement_for_invalid_endpoint(claimed, sealed, error)
+            return self._settlement_for_invalid_endpoint(claimed, error)
 
     def _settlement_for_invalid_endpoint(
-        self, claimed: ClaimedDelivery, sealed: SealedEndpoint, error: InvalidInputError
+        self, claimed: ClaimedDelivery, error: InvalidInputError
     ) -> LeaseOutcome:
         """What only this worker's settings forbid is released, except a test, which has to end."""
         if error.field != "url":
             return unsendable_settlement(claimed, ErrorClass.INVALID_HEADER, str(error))
-        url = unseal_url(self._endpoint_keyring, sealed.id, sealed.endpoint_sealed)
-        # Tenants never see the message of a release, so it may name the setting.
-        ban = explain_ban_by_settings(url, self._rules_of(sealed))
-        if claimed.is_test or not ban:
+        if claimed.is_test or not isinstance(error, ForbiddenBySettingsError):
             return unsendable_settlement(claimed, ErrorClass.INVALID_URL, str(error))
         delay = self._backoff.delay_after_failure("url_forbidden")
-        release = settlement_for_release(claimed, "url_forbidden", ban, delay)
+        # Tenants never see the message of a release, so it may name the setting.
+        release = settlement_for_release(claimed, "url_forbidden", error.explanation, delay)
         return replace(release, error=ErrorClass.INVALID_URL)
-
-    def _rules_of(self, sealed: SealedEndpoint) -> EndpointEgressRules:
-        return self._tenant_rules if sealed.has_tenant else self._rules
 
     def _decrypt_endpoint(self, sealed: SealedEndpoint) -> DecryptedEndpoint:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring = self._endpoint_keyring
         url = unseal_url(ring, sealed.id, sealed.endpoint_sealed)
-        check_url(url, self._rules_of(sealed))
+        rules = self._tenant_rules if sealed.has_tenant else self._rules
+        check_stored_url(url, rules)
         OPTIONS_BY_NAME["http_method"].validate_or_default_if_none(sealed.http_method)
         templates.check_templates(sealed.header_templates)
         headers: dict[str, str] = {}
@@ -505,6 +500,7 @@ class DeliveryPreparer:
         oauth2 = certificate = None
         if sealed.oauth2_sealed is not None:
             oauth2 = unseal_oauth2(ring, sealed.id, sealed.oauth2_sealed)
+            check_stored_url(oauth2.token_url, rules)
         if sealed.certificate_sealed is not None:
             certificate = unseal_client_certificate(ring, sealed.id, sealed.certificate_sealed)
         endpoint = DecryptedEndpoint(

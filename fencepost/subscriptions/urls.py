@@ -109,11 +109,23 @@ def check_url(text: object, rules: EndpointEgressRules) -> ValidatedUrl:
     return _build_validated_url(parsed, scheme, host, port)
 
 
-def explain_ban_by_settings(text: str, rules: EndpointEgressRules) -> str | None:
-    """Name the setting that a refused URL needs, or return None if no setting would help."""
-    networks = (*rules.allow_networks, ip_network("0.0.0.0/0"), ip_network("::/0"))
-    open_rules = replace(rules, allow_http=True, allow_networks=networks)
-    return None if _find_fault(text, open_rules) else _find_fault(text, rules)
+class ForbiddenBySettingsError(InvalidInputError):
+    """Only our settings forbid a URL. ``explanation`` names the setting, for operators."""
+
+    def __init__(self, message: str, explanation: str) -> None:
+        super().__init__("url", message)
+        self.explanation = explanation
+
+
+def check_stored_url(text: str, rules: EndpointEgressRules) -> None:
+    """Like ``check_url``, but raise ForbiddenBySettingsError if a setting would help."""
+    try:
+        check_url(text, rules)
+    except InvalidInputError as error:
+        networks = (*rules.allow_networks, ip_network("0.0.0.0/0"), ip_network("::/0"))
+        if _find_fault(text, replace(rules, allow_http=True, allow_networks=networks)):
+            raise
+        raise ForbiddenBySettingsError(str(error), _find_fault(text, rules) or "") from None
 
 
 def _find_fault(text: str, rules: EndpointEgressRules) -> str | None:

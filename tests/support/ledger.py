@@ -244,9 +244,7 @@ class Endpoint:
 
     def may_be_bad(self, owed):
         """Whether the endpoint has accepted another event since this one began to fail."""
-        if owed.attempts == 1 or self.accepted_at is None:
-            return False
-        return owed.failures[1 - owed.attempts] <= self.accepted_at
+        return bool(owed.failures and self.accepted_at) and owed.failures[0] <= self.accepted_at
 
     @property
     def has_bad_events(self):

@@ -113,7 +113,9 @@ def check_delivery_health(
         )
         report = problem if reason.is_our_blocker else warning
         message = f"{names}{others}: {first.detail}{example_hint}"
-        yield report("subscriptions", message, reason.advice_for_operator)
+        is_egress = all(each.whose in {Whose.OURS, Whose.SUSPECT} for each, _ in affected)
+        advice = "see egress" if is_egress and not reason.is_ours else reason.advice_for_operator
+        yield report("subscriptions", message, advice)
     if with_pauses:
         yield from _check_stops(totals)
     if not survey.found:

@@ -235,7 +235,14 @@ CASE WHEN (SELECT s.removed_at IS NOT NULL OR {is_sending_paused} FROM webhook_s
                 WHERE i.subscription_id = a.subscription_id AND i.began_at <= a.opened_at) THEN 'ours'
      WHEN '%%' = ANY (webhook_held_types())
           OR EXISTS (SELECT FROM webhook_routes o WHERE o.failing_since IS NOT NULL)
-          OR EXISTS (SELECT FROM webhook_releases h WHERE h.reason = 'local_error' AND h.due_at > t.now) THEN 'blocked' END
+          OR EXISTS (SELECT FROM webhook_releases h WHERE h.reason = 'local_error' AND h.due_at > t.now)
+          OR a.kind = 'deliveries.blocked' AND ({is_block_hidden}) THEN 'blocked' END
+
+-- name: is_block_hidden
+-- A hold or a pause ends the attempts that would show whether the cause is still there.
+SELECT cardinality(webhook_held_types()) > 0
+       OR EXISTS (SELECT FROM webhook_releases h JOIN webhook_subscriptions s ON s.id = h.subscription_id
+                   WHERE h.due_at >= a.since AND {is_sending_paused})
 
 -- name: alert_columns
 -- A worker of 0.7.0 stores no closed_because.

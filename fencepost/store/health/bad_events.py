@@ -16,7 +16,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
 from fencepost.deliveries.reasons import RECEIVER_FAULT_CODES
-from fencepost.health.incidents import FAILURES_TO_OPEN_INCIDENT, AttemptOutcome
+from fencepost.health.incidents import DOWN_AFTER, FAILURES_TO_OPEN_INCIDENT, AttemptOutcome
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_timestamp_array,
@@ -28,6 +28,7 @@ _SQL = load_named_statements("health/bad_events.sql")
 
 _BAD_EVENT_AGE: Final = timedelta(seconds=30)
 """As an outage begins, its first failures are mixed with the last successes."""
+_ROWS_OF_FIRST_ATTEMPT: Final = 5  # from RECEIVED to FAILED
 
 
 def mark_bad_events(
@@ -45,6 +46,7 @@ def mark_bad_events(
         "causes": RECEIVER_FAULT_CODES,
         "latest": FAILURES_TO_OPEN_INCIDENT,
         "age": _BAD_EVENT_AGE,
+        "outage": DOWN_AFTER,
     }
     rows = conn.execute(_SQL.list_failures_of_bad_events, params, binary=True)
     marks = {(id_, seq): (is_bad, excused_by) for id_, seq, is_bad, excused_by in rows}
@@ -57,7 +59,8 @@ def mark_bad_events(
 
 
 def _may_be_its_own(outcome: AttemptOutcome) -> bool:
-    """Return whether it is a further failure, of a kind that its event alone can cause."""
+    """Return whether it may be a further failure, of a kind that its event alone can cause."""
     is_of_endpoint = outcome.status == HTTPStatus.GONE or outcome.rest
     is_of_expression = outcome.cause in FILTER_OR_TRANSFORM_ERRORS
-    return bool(outcome.cause) and not (outcome.is_first or is_of_endpoint or is_of_expression)
+    is_further = bool(outcome.cause) and outcome.seq > _ROWS_OF_FIRST_ATTEMPT
+    return is_further and not (is_of_endpoint or is_of_expression)

@@ -24,10 +24,13 @@ SELECT i.down_since AS since, coalesce(i.recovered_at, i.closed_at, g.at) + inte
 -- When the endpoint last accepted an event, and whether most of its latest events fail.
 -- A rejection is left out, since it is no further failure and counts by itself.
 -- What waited for an outage may fail by a relapse, until the endpoint accepts an event that came after the outage.
-SELECT max(d.accepted_at) AS at, 2 * count(d.accepted_at) < count(*) AS do_most_fail,
+-- An event that arrives after it has failed for long shows an outage too, however few events there were.
+SELECT max(d.accepted_at) FILTER (WHERE NOT d.has_failed_for_long) AS at,
+       2 * count(d.accepted_at) < count(*) AS do_most_fail,
        max(d.created_at) FILTER (WHERE d.accepted_at IS NOT NULL)
-       > min(d.accepted_at) FILTER (WHERE d.accepted_at >= outage.since) AS has_outlasted_outage
-  FROM (SELECT d.created_at, CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at END AS accepted_at
+       > least(outage.until, min(d.accepted_at) FILTER (WHERE d.accepted_at >= outage.since)) AS has_outlasted_outage
+  FROM (SELECT d.created_at, CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at END AS accepted_at,
+               d.attempt_count > 1 AND d.updated_at - d.created_at >= %(outage)s AS has_failed_for_long
           FROM ({newest_deliveries_subquery}) d
          WHERE NOT {is_own_type(d.event_type)}
            AND CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at <= g.at
@@ -37,17 +40,18 @@ SELECT max(d.accepted_at) AS at, 2 * count(d.accepted_at) < count(*) AS do_most_
 
 -- name: newest_deliveries_subquery
 -- Comparing rows leaves the index of the subscription as the only usable one.
-SELECT d.event_type, d.current_state, d.last_error, d.dead_reason, d.discarded_at, d.created_at, d.updated_at
+SELECT d.event_type, d.current_state, d.attempt_count, d.last_error, d.dead_reason, d.discarded_at,
+       d.created_at, d.updated_at
   FROM webhook_deliveries d
  WHERE d.subscription_id >= g.sub
    AND (d.subscription_id, d.id) < (g.sub, fencepost_uuid7_floor(g.at + interval '1 millisecond'))
  ORDER BY d.subscription_id DESC, d.id DESC LIMIT 100
 
 -- name: was_failing_when_accepted
--- A delivery that had finished and was replayed begins anew.
+-- A delivery that had arrived and was replayed begins anew.
 (SELECT a.state = 'FAILED' FROM webhook_delivery_attempts a
   WHERE a.delivery_id = f.id AND a.seq < f.seq
-    AND (a.state IN ('DLQ', 'DELIVERED')
+    AND (a.state = 'DELIVERED'
          OR a.state = 'FAILED' AND a.detail ->> 'class' = ANY (%(causes)s::text[]) AND a.created_at <= accepted.at)
   ORDER BY a.delivery_id DESC, a.seq DESC LIMIT 1)
 

@@ -137,6 +137,34 @@ def test_a_url_that_only_our_settings_forbid_waits_and_blames_nobody(world):
     assert (delivery.has_arrived, read_status(world).stoppage) == (True, None)
 
 
+def test_a_token_url_that_only_our_settings_forbid_waits_too(world):
+    shop = world.ledger.endpoints[0]
+    client = {"token_url": "http://login.example/", "client_id": "a", "client_secret": "b" * 20}
+    change = {"url": "https://shop11.example/", "oauth2": client}
+    world.calls.patch(f"/subscriptions/{shop.id}", json=change)
+    world.simulation.restart_workers(allow_http=0)
+    world.publish("11")
+    wait(world, 14)
+    (alert,) = mail_to(world, None)
+    assert ("FENCEPOST_ALLOW_HTTP=1" in alert, mail_to(world, "11")) == (True, [])
+
+
+@pytest.mark.parametrize("stop", ["pause", "hold"])
+def test_a_stop_does_not_resolve_what_our_settings_block(world, stop):
+    shop = world.ledger.endpoints[0]
+    world.calls.patch(f"/subscriptions/{shop.id}", json={"url": "http://shop11.example/"})
+    world.simulation.restart_workers(allow_http=0)
+    world.publish("11")
+    wait(world, 14)
+    if stop == "pause":
+        world.calls.post(f"/subscriptions/{shop.id}/pause", json={})
+    else:
+        world.calls.post("/holds", json={"event_types": ["*"], "reason": "a bad deploy"})
+    wait(world, 25)
+    closing = [each for each in mail_to(world, None) if "are blocked" in each][-1]
+    assert "but events still cannot leave" in closing
+
+
 def test_an_outage_that_lost_nothing_names_an_older_loss_with_its_date(world):
     shop = world.ledger.endpoints[0]
     day = f"{world.simulation.now:%Y-%m-%d}"

@@ -3,6 +3,7 @@
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
+from fencepost.store.history import deliveries
 from support.outages import HOUR, OK, UNAVAILABLE
 
 pytestmark = pytest.mark.slow
@@ -90,6 +91,43 @@ def test_what_waited_for_an_outage_shows_each_relapse(receivers):
         receivers.run(HOUR / 2, every=300)
         assert len(receivers.arrivals) == arrived
         assert receivers.column("SELECT count(*) FROM webhook_open_incidents") == [1]
+
+
+def test_two_events_that_waited_show_a_relapse_too(receivers):
+    receivers.add()
+    receivers.publish(10)
+    receivers.run()
+    receivers.answer(UNAVAILABLE)
+    receivers.publish(2)
+    receivers.run(900, every=300)
+    receivers.answer(lambda _: OK if len(receivers.arrivals) < 11 else UNAVAILABLE)
+    receivers.run(HOUR, every=300)
+    assert len(receivers.arrivals) == 11
+    assert receivers.column("SELECT count(*) FROM webhook_open_incidents") == [1]
+
+
+def test_it_stays_quiet_when_a_batch_follows_its_outage(receivers):
+    receivers.add()
+    receivers.answer(UNAVAILABLE)
+    receivers.publish(1, "bad.one")
+    receivers.go_down(4)
+    fail_one_type(receivers, UNAVAILABLE)
+    for count in (1, 1, 12):
+        receivers.publish(count)
+        receivers.run(120, every=60)
+    receivers.run(HOUR, every=300)
+    assert receivers.column("SELECT count(*) FROM webhook_open_incidents") == [0]
+
+
+def test_the_replay_of_its_dead_letter_opens_nothing(receivers):
+    receivers.add(max_attempts=5)
+    bad = publish_bad_and_good(receivers)
+    receivers.run(HOUR, every=300)
+    (delivery,) = receivers.column("SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL")
+    with receivers.simulation.root.transaction():
+        deliveries.replay_delivery(receivers.simulation.root, delivery, actor="dana")
+    receivers.run(HOUR, every=300)
+    assert (receivers.requests_by_event[bad], opened(receivers)) == (10, [])
 
 
 def test_a_410_to_it_still_stops_the_endpoint(receivers):
