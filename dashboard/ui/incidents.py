@@ -25,7 +25,7 @@ from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, Whose, reason_for_code
-from fencepost.deliveries.states import WAITING, State
+from fencepost.deliveries.states import WAITING
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
@@ -41,6 +41,7 @@ from fencepost.health.story import (
     IncidentTimelineEntryKind,
     build_incident_timeline,
 )
+from fencepost.operations.incidents import own_dead_letters
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
 from fencepost.text import capitalize_first
@@ -153,9 +154,9 @@ def account_figures(report: IncidentReport) -> list[AccountFigure]:
     """Return the total of an incident's account, and the count of each place that matters."""
     account = report.account
     touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
-    # No list has the events that passed the endpoint by too, or leaves out only older dead letters.
+    # No list has the events that passed the endpoint by too, or leaves out what is apart.
     everything = DeliveryFilter(incident=report.incident.id)
-    url = None if account.passed_by or account.older else delivery_list_url(everything)
+    url = None if account.passed_by or account.apart else delivery_list_url(everything)
     figures = [AccountFigure("touched", "Events affected", touched, url)]
     for place in _LABEL_BY_PLACE:
         count = account.count_in(place)
@@ -192,22 +193,35 @@ def _place_url(report: IncidentReport, place: Place) -> str | None:
 
 def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter | None:
     """Return the filter that lists the deliveries in one place of an account, if one does."""
-    scope = _place_filter_with_older(report, place)
-    if not any(each.count_in(place) for each in report.account.older):
+    scope = _place_filter_with_apart(report, place)
+    if not any(each.count_in(place) for each in report.account.apart):
         return scope
+    if place in {Place.WAITING, Place.PAUSED}:
+        return replace(scope, since=report.account.oldest_at)
     if is_portal_request() and place is not Place.DEAD:  # its "failed" is never cancelled
         return None
-    return replace(scope, state=(State.DLQ,), since=report.incident.began_at)
+    return own_dead_letters(scope, report.incident)
 
 
-def older_url(report: IncidentReport) -> str:
-    """Return the URL that lists the dead letters from before an incident."""
-    sub, began_at = report.subscription.id, report.incident.began_at
-    return delivery_list_url(narrow_to_dead_letters(DeliveryFilter(sub=(sub,), until=began_at)))
+def link_what_is_apart(report: IncidentReport) -> list[tuple[str, str]]:
+    """Return the words and the URL for each kind of what the endpoint lacks besides."""
+    incident = report.incident
+    of_sub = DeliveryFilter(sub=(report.subscription.id,))
+    scopes = {
+        "older": narrow_to_dead_letters(replace(of_sub, until=incident.began_at)),
+        "later": narrow_to_dead_letters(replace(of_sub, since=incident.over_at)),
+        "retried": replace(of_sub, state=tuple(sorted(WAITING)), until=incident.began_at),
+    }
+    noun = "event" if is_portal_request() else "dead letter"
+    return [
+        (words, delivery_list_url(scope))
+        for kind, scope in scopes.items()
+        if (words := report.account.apart_in_words(noun, kinds=[kind]))
+    ]
 
 
-def _place_filter_with_older(report: IncidentReport, place: Place) -> DeliveryFilter:
-    account = report.account.with_older
+def _place_filter_with_apart(report: IncidentReport, place: Place) -> DeliveryFilter:
+    account = report.account.with_apart
     # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
     if place in {Place.WAITING, Place.PAUSED, Place.DEAD} and account.count_in(place):
         return DeliveryFilter(sub=(report.subscription.id,), account=place)
@@ -269,7 +283,7 @@ def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:
     send = None
     if account.has_sendable and not report.is_replaying:
         send = f"Replay {report.count_in_words(account.sendable)}"
-    elif account.with_older.has_sendable and not report.is_replaying:
+    elif any(each.dead > each.staying for each in account.apart) and not report.is_replaying:
         send = "Replay"
     if incident.is_open and not (report.is_endpoint_answering or incident.is_excused):
         needs_click = (account.dead or account.to_fetch) if report.is_down else account.has_sendable
@@ -313,10 +327,8 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
     if account.to_close:
         advice = "What was erased cannot be sent. Discard it to close the incident."
         return NextStepAdvice(advice, "warn")
-    if account.older_until:
-        return NextStepAdvice(
-            "Replay or discard what is older to settle the incident.", "warn", send
-        )
+    if account.with_apart.stranded:
+        return NextStepAdvice("Replay or discard the others to settle the incident.", "warn", send)
     if report.is_endpoint_answering:
         seconds = RECOVERED_AFTER_NO_FAILURE_FOR.seconds
         return NextStepAdvice(f"The incident ends after {seconds} s without a failure.", "busy")
@@ -330,7 +342,7 @@ def label_discard_button(report: IncidentReport) -> str | None:
         return None
     if account.stranded or account.may_have_more_to_fetch:
         return f"Discard {account.in_words(account.stranded)}"
-    return "Discard" if account.older_until else None
+    return "Discard" if account.with_apart.stranded else None
 
 
 def _suggest_endpoint_fix(report: IncidentReport) -> str:

@@ -10,7 +10,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.deliveries.filters import AuditLogFilter
-from fencepost.models import Subscription
+from fencepost.models import UNEXPLAINED_PAUSE_REASON, Subscription
 from fencepost.subscriptions.states import ChangeCause
 
 
@@ -22,10 +22,10 @@ def describe_stop(sub: Subscription, since: datetime | None) -> str:
     if sub.off_at:
         is_hidden = g.actor.tenant and not (cause.is_automatic or cause is ChangeCause.CUSTOMER)
         return "" if is_hidden else f"({str(sub.paused_reason).removeprefix('turned off ')})"
+    actor = _find_pausing_actor(sub, since)
     if ctx.fleet and ctx.fleet.owner.name in ctx.unreachable_node_names:  # it has the audit log
         is_hidden = g.actor.tenant and not cause.is_automatic
         return f"({'the reason cannot be read right now' if is_hidden else sub.paused_reason})"
-    actor = _find_pausing_actor(sub, since)
     if is_portal_request():
         return _describe_pause_for_customer(sub, cause, actor)
     return f"by {actor or ('the sender' if g.actor.tenant else 'a worker')}: {sub.paused_reason}"
@@ -34,7 +34,7 @@ def describe_stop(sub: Subscription, since: datetime | None) -> str:
 def _describe_pause_for_customer(sub: Subscription, cause: ChangeCause, actor: str | None) -> str:
     if cause.is_automatic:
         return f"automatically: {sub.paused_reason}. Fix your server, then resume"
-    if actor is None:
+    if actor is None or sub.paused_reason == UNEXPLAINED_PAUSE_REASON:
         return f"by {process_services().settings.portal_name or 'us'}. Contact support to learn why"
     is_default_reason = sub.paused_reason == f"paused by {actor}"
     return "by you" if is_default_reason else f"by you: {sub.paused_reason}"

@@ -140,11 +140,11 @@ def region(incident_id: str) -> Response:
 def send_missing_events(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = parse_path_id(incident_id, "incident")
-    shown, with_older = _read_choice()
+    shown, with_apart = _read_choice()
     to_resume = "resumes" in request.form if shown else None
     try:
         ops.incidents.send_missing_events(
-            ctx, id_, shown, to_resume=to_resume, with_older=with_older
+            ctx, id_, shown, to_resume=to_resume, with_apart=with_apart
         )
     except MoreThanShownError:
         return _render_question(id_, "send", is_asked_again=True)
@@ -159,20 +159,20 @@ def discard_missing_events(incident_id: str) -> BaseResponse:
     id_ = parse_path_id(incident_id, "incident")
     if request.method != "POST":
         return _render_question(id_, "discard", is_asked_again=False)
-    shown, with_older = _read_choice()
+    shown, with_apart = _read_choice()
     try:
-        ops.incidents.discard_missing_events(ctx, id_, shown, with_older=with_older)
+        ops.incidents.discard_missing_events(ctx, id_, shown, with_apart=with_apart)
     except MoreThanShownError:
         return _render_question(id_, "discard", is_asked_again=True)
     return redirect_after_post(url_for(".show", incident_id=id_))
 
 
 def _read_choice() -> tuple[Shown | None, bool]:
-    """Return what a form had shown, and whether it takes older dead letters. A bare POST does."""
+    """Return what a form had shown, and whether it takes what is apart. A bare POST does."""
     shown = read_shown()
-    older = parse_non_negative_int("older", request.form.get("older") or None)
-    if shown and older:
-        return shown._replace(number=shown.number + older), True
+    apart = parse_non_negative_int("apart", request.form.get("apart") or None)
+    if shown and apart:
+        return shown._replace(number=shown.number + apart), True
     return shown, shown is None
 
 
@@ -200,7 +200,7 @@ def _read_incident_context(incident_id: str) -> dict[str, Any]:
         "subscription": report.subscription,
         "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
         "counts": incidents.account_figures(report),
-        "older_url": incidents.older_url(report),
+        "links_apart": incidents.link_what_is_apart(report),
         "step": incidents.suggest_next_step(report),
         "whole_url": endpoint_url_if_admin(report.subscription.id),
         "waiting": incidents.waiting_filter(report),

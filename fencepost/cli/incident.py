@@ -112,11 +112,11 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
     click.echo(f"{format_one_line_value(incident_headline(report, for_customer=False))}.\n")
     if waiting := report.describe_waiting():
         click.echo(f"{waiting}\n")
-    if older := report.account.older_in_words():
-        click.echo(f"These counts include {older}.\n")
+    if apart := report.account.apart_in_words():
+        click.echo(f"These counts include {apart}.\n")
     counts: dict[str, object] = {}
     for place in Place:
-        count = report.account.with_older.count_in(place)
+        count = report.account.with_apart.count_in(place)
         counts[place.replace("_", " ")] = f"over {MAX_COUNTED}" if count > MAX_COUNTED else count
     print_name_value_lines(
         {

@@ -42,12 +42,14 @@ from fencepost.cli.waiting import (
     print_resumed_message,
     send_or_discard_option,
 )
-from fencepost.errors import ConflictError, SettingsError
+from fencepost.errors import ConflictError, KeyUnavailableError, SettingsError, UndecryptableError
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.secrets import (
+    SubscriptionSecrets,
     list_public_keys,
     read_old_secrets_expiry,
+    read_subscription_secrets,
     unseal_urls,
 )
 from fencepost.store.configuration.snapshot import read_all_subscriptions
@@ -57,7 +59,7 @@ from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPL
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import edit_warnings
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.subscriptions.urls import url_warnings
 from fencepost.text import format_count_with_noun, format_timestamp
@@ -193,16 +195,17 @@ def edit(
 
     with open_session(require=("endpoint_keys",)) as db:
         old = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        before = old, _read_secrets(db, old)
         merge = partial(_merge_headers_and_oauth2, removed_headers=remove_header)
         sub = ops.subscriptions.edit_subscription(
             db, old.id, fields, merge=merge, review=warn_of_bad_new_expressions
         )
+        is_same = all(before) and before == (sub, _read_secrets(db, sub))
         warnings = edit_warnings(fields, sub.options)
         json_object = _subscription_as_json(db, sub, *warnings) if as_json else {}
     if as_json:
         print_json(json_object)
     else:
-        is_same = sub == old and fields.keys() <= OPTIONS_BY_NAME.keys() and not remove_header
         click.echo(f"{sub.name} is {'unchanged: it had these values' if is_same else 'changed'}.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
         print_to_stderr(
@@ -219,6 +222,13 @@ def _apply_clear_option(fields: dict[str, Any], name: str) -> None:
     values = fields.setdefault(parent_field, {}) if parent_field else fields
     if values.setdefault(part, None) is not None:
         raise click.UsageError(f"{name} is both set and cleared; choose one")
+
+
+def _read_secrets(db: Session, sub: Subscription) -> SubscriptionSecrets | None:
+    try:
+        return read_subscription_secrets(db.conn, db.endpoint_keyring, sub.id)
+    except (KeyUnavailableError, UndecryptableError):  # an edit may replace just these
+        return None
 
 
 def _merge_headers_and_oauth2(

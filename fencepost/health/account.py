@@ -5,7 +5,7 @@ Headlines, mail, lists, the portal, commands and buttons all take their figures 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
@@ -15,6 +15,7 @@ from fencepost.text import format_count_with_noun, format_duration
 
 MAX_COUNTED: Final = 100_000
 """The cap on each count. A higher count means "more than this"."""
+_WORDS_BY_KIND_APART: Final = {"older": "older {}", "later": "later {}", "retried": "older event"}
 
 
 class GivenUp(NamedTuple):
@@ -92,8 +93,9 @@ class Account:
         staying: the missing deliveries that no button sends now: their type is on hold, or they
             are untried and wait for their endpoint.
         oldest_at: when the oldest missing delivery was created.
-        dead_at: when the newest dead letter died.
-        older: the accounts of what had died before the incident began. No other field counts that.
+        dated: when the newest missing delivery died, or else was created.
+        apart: the accounts of what is not the incident's, which no other field counts.
+        kind: of an account that is ``apart``, a key of ``_WORDS_BY_KIND_APART``.
         later: the events that are missing now, if this is the account of a settled incident.
         later_erased: the endpoint's current ``to_close``, if the incident is settled.
         nodes_away: the nodes that may have its events, and could not be asked.
@@ -119,8 +121,9 @@ class Account:
     nodes_away: int = 0
     oldest_at: datetime | None = None
     oldest_paused_at: datetime | None = None
-    dead_at: datetime | None = None
-    older: tuple[Account, ...] = ()
+    dated: datetime | None = None
+    apart: tuple[Account, ...] = ()
+    kind: str | None = None
     off_periods: tuple[OffPeriod, ...] = ()
     given_up: tuple[GivenUp, ...] = ()
     expired_before: datetime | None = None
@@ -140,22 +143,22 @@ class Account:
         return replace(self, **sums)
 
     @property
-    def with_older(self) -> Account:
+    def with_apart(self) -> Account:
         """The account of all that the endpoint lacks, as the API and the commands give it."""
-        return sum(self.older, replace(self, older=()))
+        return sum(self.apart, replace(self, apart=()))
 
-    @property
-    def older_until(self) -> datetime | None:
-        """When the newest of the older dead letters died, if any is left."""
-        return max((each.dead_at for each in self.older if each.dead_at), default=None)
-
-    def older_in_words(self, noun: str = "dead letter") -> str:
-        """Count the older dead letters, and give their date. Empty if there are none."""
-        if self.older_until is None:
-            return ""
-        count = sum(each.stranded for each in self.older)
-        date = f"{'from' if count == 1 else 'up to'} {self.older_until.astimezone(UTC):%Y-%m-%d}"
-        return f"{format_count_with_noun(count, f'older {noun}')} {date}"
+    def apart_in_words(
+        self, noun: str = "dead letter", kinds: Iterable[str] = _WORDS_BY_KIND_APART
+    ) -> str:
+        """Count what the endpoint lacks apart from the incident, with dates. May be empty."""
+        clauses = []
+        for kind in kinds:
+            part = sum((each for each in self.apart if each.kind == kind), Account())
+            if (count := part.missing + part.to_close) and part.dated:
+                date = f"{'from' if count == 1 else 'up to'} {part.dated.astimezone(UTC):%Y-%m-%d}"
+                words = _WORDS_BY_KIND_APART[kind].format(noun)
+                clauses.append(f"{format_count_with_noun(count, words)} {date}")
+        return " and ".join(clauses)
 
     @property
     def passed_by(self) -> int:

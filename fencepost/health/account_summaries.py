@@ -14,7 +14,7 @@ class Lack(NamedTuple):
     missing: int
     erased: int
     is_cut: bool
-    older: int = 0  # the dead letters from before the incident
+    apart: int = 0  # as in Account
 
     @property
     def in_words(self) -> str:
@@ -22,7 +22,7 @@ class Lack(NamedTuple):
         clauses = (
             (self.missing, format_count_with_noun(self.missing, "event")),
             (self.erased, f"{self.erased:,} erased"),
-            (self.older, f"{self.older:,} older"),
+            (self.apart, f"{self.apart:,} from other times"),
         )
         text = " and ".join(words for count, words in clauses if count)
         if self.is_cut:

@@ -304,6 +304,11 @@ class Incident:
         return IncidentSpan(*(getattr(self, name) for name in IncidentSpan._fields))
 
     @property
+    def over_at(self) -> datetime | None:
+        """After this time, what dies is another trouble's loss."""
+        return self.recovered_at and self.closed_at
+
+    @property
     def is_open(self) -> bool:
         """Whether the incident has opened, and has neither recovered nor closed."""
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
@@ -546,11 +551,9 @@ class Incident:
     def record_resume(self, endpoint: SubscriptionSnapshot) -> None:
         """Note that the subscription or its tenant was resumed, or that its stop has changed."""
         if self.paused_at and endpoint.stopped_at != self.paused_at:
-            was_resumed = endpoint.resumed_at != self.resumed_at
-            if was_resumed or endpoint.state == SubscriptionState.ACTIVE:
-                self._add_history_step(
-                    endpoint.resumed_at or self.paused_at, HistoryStepKind.RESUMED
-                )
+            at = endpoint.resumed_at
+            if at != self.resumed_at or endpoint.state == SubscriptionState.ACTIVE:
+                self._add_history_step(at or self.paused_at, HistoryStepKind.RESUMED)
             self.paused_at = None
             self.pause_cause = None
         if endpoint.resumed_at and endpoint.resumed_at != self.resumed_at:

@@ -39,7 +39,7 @@ _NOTICE_WORDING: Final = {
         f"Contact support to learn why. {_RESUME_ADVICE}",
     ),
     ("paused", "off"): ("was turned off", "It gets no events until you turn it on."),
-    ("resumed", "manual"): ("was resumed", "We send it events again."),
+    ("resumed", "manual"): ("was resumed", "The pause no longer holds its events."),
     ("recovered", "complete"): ("works again", "No event was lost. {rest}"),
     ("recovered", "incomplete"): ("works again, but {lack}", "It began to fail at {since}. {rest}"),
     ("certificate_expiring", "expiring"): (
@@ -181,9 +181,10 @@ def _describe_account(notice: EndpointNotice) -> dict[str, str]:
             sentences.append(_STILL_TRYING if is_on_its_way else _RESEND_ADVICE)
         if account.on_hold:
             sentences.append(f"On our side, {account.on_hold_in_words}.")
-    if older := account.older_in_words("event"):
-        advice = "" if _RESEND_ADVICE in sentences else f" {_RESEND_ADVICE}"
-        sentences.append(f"Apart from this outage, it still lacks {older}.{advice}")
+    if apart := account.apart_in_words("event"):
+        sentences.append(f"Apart from this outage, it still lacks {apart}.")
+        if account.with_apart.dead and _RESEND_ADVICE not in sentences:
+            sentences.append(_RESEND_ADVICE)
     if notice.stopped_as:
         sentences.append(f"It is {notice.stopped_as} now, so nothing is sent to it.")
     return {"lack": lack, "rest": " ".join(sentences)}

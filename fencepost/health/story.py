@@ -170,7 +170,7 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     name = sub.name if for_customer else qualified_subscription_name(incident.tenant, sub.name)
     if sub.removed_at:
         when = "" if incident.recovered_at else " while it failed"
-        account = report.account.with_older
+        account = report.account.with_apart
         lost = account.touched - account.arrived + account.later + account.later_erased
         never_arrived = f"; {report.count_in_words(lost)} never arrived" if lost else ""
         return f"{name} was removed{when}{never_arrived}"
@@ -192,7 +192,7 @@ def _describe_trouble(report: IncidentReport) -> str:
     if sub.is_stopped:
         return "is paused"
     if report.is_endpoint_answering:
-        suffix = ", and nothing is missing" if report.account.with_older.have_all_arrived else ""
+        suffix = ", and nothing is missing" if report.account.with_apart.have_all_arrived else ""
         return f"is answering again{suffix}"
     if report.incident.is_excused and report.incident.failing_since:
         return "failed on events that were put on hold"
@@ -202,7 +202,7 @@ def _describe_trouble(report: IncidentReport) -> str:
 def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: bool) -> str:
     account = report.account
     if account.have_all_arrived and report.incident.recovered_at and not report.newer_id:
-        return "This outage lost nothing" if account.older_until else "Nothing is missing"
+        return "This outage lost nothing" if account.apart_in_words() else "Nothing is missing"
     past = "recovered" if report.incident.recovered_at else "was turned off while it failed"
     complaints = [state] if (state := _describe_new_trouble(report)) else []
     if report.incident.recovered_at and not complaints:
@@ -267,9 +267,7 @@ class _IncidentTimelineBuilder:
             if action.action == "subscription.update":
                 if not action.params:
                     continue
-                description += " " + ", ".join(
-                    name.replace("_", " ") for name in sorted(action.params)
-                )
+                description += " " + ", ".join(sorted(action.params)).replace("_", " ")
             yield IncidentTimelineEntry(
                 action.created_at,
                 IncidentTimelineEntryKind.EDITED,
@@ -316,10 +314,8 @@ class _IncidentTimelineBuilder:
         """Return a step's time. A pause for 410 Gone never appears before the 410 itself."""
         if step.note != PauseCause.GONE:
             return step.at
-        failures = [self._incident.began_at, self._incident.last_failure_at]
-        failures += [
-            each.at for each in self._report.steps if each.kind == HistoryStepKind.RELAPSED
-        ]
+        relapses = (each.at for each in self._report.steps if each.kind == HistoryStepKind.RELAPSED)
+        failures = [self._incident.began_at, self._incident.last_failure_at, *relapses]
         return max([step.at, *(at for at in failures if at - step.at < _SAME_MOMENT_TOLERANCE)])
 
     def _describe_step(self, step: IncidentHistoryStep) -> str | None:
@@ -404,10 +400,8 @@ class _IncidentTimelineBuilder:
         return minute, self._quote_mail_titles(message), message.state, message.last_error
 
     def _quote_mail_titles(self, message: MailSendingStatus) -> str:
-        incident_items = (
-            item for item in message.items if item.get("incident_id") == str(self._incident.id)
-        )
-        return " ".join(f"“{item['title']}.”" for item in incident_items)
+        own = (item for item in message.items if item.get("incident_id") == str(self._incident.id))
+        return " ".join(f"“{item['title']}.”" for item in own)
 
     def entries_for_replays(self) -> Iterator[IncidentTimelineEntry]:
         for replay in self._report.replays:

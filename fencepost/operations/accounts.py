@@ -125,7 +125,7 @@ def count_lacks(
         lacks[incident.id] = Lack(
             missing=sum(each.missing for each in parts),
             erased=sum(each.erased for each in parts),
-            older=sum(each.older for each in parts),
+            apart=sum(each.apart for each in parts),
             is_cut=bool(is_away) or any(each.is_cut for each in parts),
         )
     return lacks

@@ -142,20 +142,20 @@ def send_missing_events(
     shown: Shown | None = None,
     *,
     to_resume: bool | None = None,
-    with_older: bool = True,
+    with_apart: bool = True,
 ) -> MissingEventsReplayResult:
     """Send all that an incident's endpoint lacks, and lift a pause that this incident caused.
 
     Under any other pause, the events are queued and wait. Calling it again while its replay runs
     changes nothing. A button promises to send now, and passes ``to_resume``: whether it said that
-    it would lift a pause. Unless ``with_older``, dead letters from before the incident stay.
+    it would lift a pause. Unless ``with_apart``, other troubles' dead letters stay.
 
     Raises:
         MoreThanShownError: more is missing than ``shown``, or the button's promise is void.
         ConflictError: the subscription was removed, all that is left was erased, or a button
             cannot keep the order yet.
     """
-    report, until = _read_report_to_act_on(ctx, id_, shown, with_older=with_older)
+    report, until = _read_report_to_act_on(ctx, id_, shown, with_apart=with_apart)
     account = report.account
     resumes = report.has_caused_stop
     _require_token_scopes(ctx, ["replays", "subscriptions"] if resumes else ["replays"])
@@ -227,9 +227,12 @@ class _Sending:
         scope = DeliveryFilter(sub=(self._sub.id,), until=until)
         # Beyond the cap of the count, older deliveries may be missing.
         since = self._sub.created_at if account.is_lower_bound else account.oldest_at
-        if account.older_until:
-            since = max(since, account.older_until + _MICROSECOND)
-        draft = bulk.draft_replay(self._ctx, scope, failed_since=since, reason=self._reason)
+        incident = self._report.incident
+        kinds_apart = {each.kind for each in account.apart if each.dead}
+        terms = {"failed_since": max(since, incident.began_at) if kinds_apart else since}
+        if "later" in kinds_apart:  # only a filter of dead letters can end before them
+            scope, terms = own_dead_letters(replace(scope, discarded=False), incident), {}
+        draft = bulk.draft_replay(self._ctx, scope, reason=self._reason, **terms)
         if draft.eligible:
             self.replay = bulk.start_own_draft(self._ctx, draft)
 
@@ -257,7 +260,7 @@ class _Sending:
 
 
 def discard_missing_events(
-    ctx: OperationContext, id_: UUID, shown: Shown | None = None, *, with_older: bool = True
+    ctx: OperationContext, id_: UUID, shown: Shown | None = None, *, with_apart: bool = True
 ) -> DiscardedMissingEvents:
     """Give up on an endpoint's dead letters, erased ones too, and on what passed it by.
 
@@ -265,7 +268,7 @@ def discard_missing_events(
         MoreThanShownError: there are more of them than ``shown``.
         ConflictError: the subscription was removed or is off, or more may have passed it by.
     """
-    report, until = _read_report_to_act_on(ctx, id_, shown, with_older=with_older)
+    report, until = _read_report_to_act_on(ctx, id_, shown, with_apart=with_apart)
     account = report.account
     sub = report.subscription
     _require_token_scopes(ctx, ["discards", "subscriptions"] if account.to_fetch else ["discards"])
@@ -279,14 +282,15 @@ def discard_missing_events(
     require_no_more_than_shown(shown, account.stranded, account)
     scopes = []
     if account.dead or account.to_close:
-        since = None if with_older else report.incident.began_at
-        scopes.append(DeliveryFilter(state=(State.DLQ,), discarded=False, since=since))
+        dead = DeliveryFilter(state=(State.DLQ,), discarded=False, until=until)
+        scopes.append(dead if with_apart else own_dead_letters(dead, report.incident))
     if account.erased_waiting:
-        scopes.append(DeliveryFilter(state=tuple(sorted(WAITING)), account=Place.ERASED))
+        scopes.append(
+            DeliveryFilter(state=tuple(sorted(WAITING)), account=Place.ERASED, until=until)
+        )
     reason = f"given up in incident {id_}"
     drafts = [
-        bulk.draft_discard(ctx, replace(scope, sub=(sub.id,), until=until), reason=reason)
-        for scope in scopes
+        bulk.draft_discard(ctx, replace(scope, sub=(sub.id,)), reason=reason) for scope in scopes
     ]
     discards = [bulk.start_own_draft(ctx, draft) for draft in drafts if draft.eligible]
     if periods := [each for each in account.off_periods if each.is_open]:
@@ -295,8 +299,15 @@ def discard_missing_events(
     return DiscardedMissingEvents(discards, account.to_fetch)
 
 
+def own_dead_letters(scope: DeliveryFilter, incident: Incident) -> DeliveryFilter:
+    """Narrow a filter to what has died in an incident."""
+    over_at = incident.over_at and incident.over_at + _MICROSECOND
+    until = min(filter(None, (scope.until, over_at)), default=None)
+    return replace(scope, state=(State.DLQ,), since=incident.began_at, until=until)
+
+
 def _read_report_to_act_on(
-    ctx: OperationContext, id_: UUID, shown: Shown | None, *, with_older: bool
+    ctx: OperationContext, id_: UUID, shown: Shown | None, *, with_apart: bool
 ) -> tuple[IncidentReport, datetime | None]:
     """Return the report, and the time up to which it has counted if a number is confirmed."""
     until = shown and (shown.until or read_database_time(ctx.conn))
@@ -305,7 +316,7 @@ def _read_report_to_act_on(
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
     if report.account.nodes_away:
         raise ctx.node_unreachable_error(*sorted(ctx.unreachable_node_names))
-    return replace(report, account=report.account.with_older) if with_older else report, until
+    return replace(report, account=report.account.with_apart) if with_apart else report, until
 
 
 def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:

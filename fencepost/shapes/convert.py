@@ -368,7 +368,7 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
         )
         for entry in tell(story, for_customer=for_customer)
     ]
-    account = story.account.with_older
+    account = story.account.with_apart
     return {
         **incident_json(story.incident),
         "summary": incident_headline(story, for_customer=for_customer),

@@ -163,3 +163,6 @@ def test_an_edit_that_changes_nothing_says_so(fencepost):
     clear = ("subscription", "edit", "shop", "--clear", "retry-statuses")
     assert fencepost.run(*clear).stdout == "shop is changed.\n"
     assert fencepost.run(*clear).stdout == "shop is unchanged: it had these values.\n"
+    for change in (("--url", f"{URL}/2"), ("--header", "X-Key: 1"), ("--header", "X-Key: 2")):
+        edit = ("subscription", "edit", "shop", "--name", "shop", *change)
+        assert ["unchanged" in fencepost.run(*edit).stdout for _ in range(2)] == [False, True]

@@ -181,7 +181,7 @@ def test_send_and_discard_missing_are_a_503_while_a_node_is_unreachable(fleet, a
 def test_incident_pages_sum_the_counts_of_all_nodes(fleet, api, new_app):
     sub = api.subscribe(tenant="*")["id"]
     fleet.catch_up()
-    for node, tenant, count in ((fleet.a, "globex", 1), (fleet.b, "acme", 3)):
+    for node, tenant, count in ((fleet.b, "acme", 3), (fleet.a, "globex", 1)):
         publish(node, tenant, count)
         for id_ in list_waiting(node):
             node.records.send(id_, 404)

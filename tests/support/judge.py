@@ -9,7 +9,7 @@ from __future__ import annotations
 import html
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import pairwise
 from urllib.parse import parse_qsl, urlencode, urlsplit
@@ -22,7 +22,6 @@ from support.ledger import (
     RETENTION,
     SECOND,
     Snapshot,
-    is_older,
     require,
 )
 
@@ -64,11 +63,27 @@ class Incident:
     began_at: datetime
     recovered_at: datetime | None
     settled_at: datetime | None
+    first: datetime  # when the event of its first failure was queued
 
     @classmethod
-    def from_json(cls, found):
+    def from_json(cls, found, endpoint):
         times = [_time(found[name]) for name in ("began_at", "recovered_at", "settled_at")]
-        return cls(found["id"], found["stage"], found["pause_cause"], *times)
+        queued = (owed.since for owed in endpoint.owed.values() if times[0] in owed.failures)
+        first = min(queued, default=times[0])
+        return cls(found["id"], found["stage"], found["pause_cause"], *times, first)
+
+    def has_died_apart(self, entry):
+        """Whether it died before the incident began, or after it was over."""
+        if entry.died_at is None:
+            return False
+        is_later = self.recovered_at and entry.died_at > self.recovered_at + RELAPSE_WITHIN
+        return entry.died_at < self.began_at or bool(is_later)
+
+    def is_apart(self, owed):
+        """Whether it died apart, or had failed before the incident and still waits."""
+        if owed.state != "waiting" or owed.is_erased:
+            return self.has_died_apart(owed)
+        return bool(owed.failures) and owed.failures[0] < self.began_at and owed.since < self.first
 
 
 class Judge:
@@ -103,15 +118,21 @@ class Judge:
         """Note what each endpoint lacks, since mail that is written now may leave much later."""
         ledger = self._ledger
         for endpoint in self._endpoints:
-            places = Counter(ledger.place(endpoint, owed) for owed in endpoint.owed.values())
-            places["late"] = len(ledger.late(endpoint))
-            places["on_hold"] = sum(not owed.is_erased for owed in ledger.on_hold(endpoint))
-            places["to_fetch"] = len(ledger.to_fetch(endpoint, self.trouble_since(endpoint)))
-            to_close = [owed for owed in ledger.at(endpoint, "erased") if owed.is_closed is False]
-            places["to_close"] = len(to_close)
-            dead = [(owed.died_at, "dead") for owed in ledger.at(endpoint, "dead")]
-            dead += [(owed.died_at, "to_close") for owed in to_close if owed.died_at]
-            endpoint.snapshots.append(Snapshot(ledger.now, places, dead))
+            late, on_hold = set(ledger.late(endpoint)), set(ledger.on_hold(endpoint))
+            places = Counter(to_fetch=len(ledger.to_fetch(endpoint, self.trouble_since(endpoint))))
+            failed = []
+            for owed in endpoint.owed.values():
+                place = ledger.place(endpoint, owed)
+                counts = Counter(
+                    [place],
+                    late=owed in late,
+                    on_hold=owed in on_hold and not owed.is_erased,
+                    to_close=place == "erased" and owed.is_closed is False,
+                )
+                places.update(counts)
+                if owed.failures and owed.state in {"waiting", "dead"}:
+                    failed.append((replace(owed, event=replace(owed.event)), counts))
+            endpoint.snapshots.append(Snapshot(ledger.now, places, failed))
 
     # States, health and stages
 
@@ -133,7 +154,7 @@ class Judge:
         listed = self._screens.api("/incidents?limit=100")["data"]
         self.incidents = {
             endpoint: [
-                Incident.from_json(each)
+                Incident.from_json(each, endpoint)
                 for each in listed
                 if each["subscription_id"] == endpoint.id
             ]
@@ -242,24 +263,24 @@ class Judge:
         page = person.read(f"/incidents/{incident.id}")
         self.check_banner(person, page)
         self._check_headline(endpoint, incident, text_of(page, "headline", "h1"))
-        older = self._count_older(endpoint, incident)
+        apart = self._count_apart(endpoint, incident)
         for name, url, count in _TILE.findall(page):
-            most = account[name] - older[name]
+            most = account[name] - apart[name]
             may_have_died = account.get("erased", 0) if name in {"touched", "erased"} else 0
             is_right = most - may_have_died <= int(count) <= most
-            require(is_right, "page and API agree", f"{name} {count} {account} {older}")
+            require(is_right, "page and API agree", f"{name} {count} {account} {apart}")
             is_listed = person.role == "operator" or name == "dead" or int(count) == account[name]
             if int(count) and name != "touched" and is_listed:
                 self._check_rows(endpoint, name, html.unescape(url), int(count), person)
 
-    def _count_older(self, endpoint, incident):
+    def _count_apart(self, endpoint, incident):
         """Count by place what the API's account includes, and the page names apart."""
         ledger = self._ledger
-        dead = [] if incident.settled_at else ledger.at(endpoint, "dead")
+        lacking = [] if incident.settled_at else ledger.at(endpoint, "dead", "waiting", "held")
         closed = ledger.at(endpoint, "discarded", "erased")
         closed = [owed for owed in closed if owed.changed_at >= incident.began_at]
-        older = [owed for owed in dead + closed if is_older(owed, incident.began_at)]
-        return Counter((ledger.place(endpoint, owed) for owed in older), touched=len(older))
+        apart = [owed for owed in lacking + closed if incident.is_apart(owed)]
+        return Counter((ledger.place(endpoint, owed) for owed in apart), touched=len(apart))
 
     def _check_account(self, endpoint, incident, account):
         ledger = self._ledger
@@ -652,20 +673,27 @@ def _end_of(incident, ledger):
 
 
 def _given_up(endpoint, incident, until, now=None):
-    """Count what an incident has given up, and had not been sent again by ``now``."""
+    """Count what an incident has given up, and had not been sent again by ``now``.
+
+    After retention only the timeline's numbers are left, which include other troubles' events.
+    """
+    now = now or until
+    entries = [each for each in endpoint.given_up if incident.began_at <= each.at <= until]
+    is_aged = any(now - each.at > RETENTION for each in entries)
     return Counter(
         each.how
-        for each in endpoint.given_up
-        if incident.began_at <= each.at <= until and not is_older(each, incident.began_at)
-        if not each.taken_back_at or each.taken_back_at > (now or until)
+        for each in entries
+        if is_aged or not incident.has_died_apart(each)
+        if not each.taken_back_at or each.taken_back_at > now
     )
 
 
 def _fault_in_words(words, snapshot, incident, given_up, is_over):
     """Return what is untrue in a sentence about what an endpoint lacks, or None."""
-    places = snapshot.places if incident.settled_at else snapshot.without_older(incident.began_at)
-    if _NOTHING_AT_ALL.search(words) and places != snapshot.places:
-        return "it lacks older dead letters"
+    apart = sum((counts for owed, counts in snapshot.failed if incident.is_apart(owed)), Counter())
+    places = snapshot.places - (Counter() if incident.settled_at else apart)
+    if _NOTHING_AT_ALL.search(words) and apart.keys() - {"erased"}:
+        return "it lacks the events of other troubles"
     surely = places["late"] + places["held"] + places["dead"] + places["to_fetch"]
     at_most = surely + places["waiting"] - places["late"]
     said = {

@@ -66,19 +66,11 @@ class GivenUp:
 
 
 class Snapshot(NamedTuple):
-    """What an endpoint lacked at one time. ``dead`` has each dead letter's time and place."""
+    """What an endpoint lacked at one time. ``failed`` has copies of entries, with places."""
 
     at: datetime
     places: Counter
-    dead: list[tuple[datetime, str]]
-
-    def without_older(self, began_at):
-        return self.places - Counter(place for at, place in self.dead if at < began_at)
-
-
-def is_older(entry, began_at):
-    """Whether it had died before an incident began."""
-    return entry.died_at is not None and entry.died_at < began_at
+    failed: list[tuple[Owed, Counter]]
 
 
 @dataclass(eq=False)

@@ -14,7 +14,7 @@ from datetime import timedelta
 from urllib.parse import parse_qs, urlsplit
 
 from support.judge import text_of
-from support.ledger import FILTER, Endpoint, Event, Hold, is_older, require
+from support.ledger import FILTER, Endpoint, Event, Hold, require
 from support.world import FAULTS, Receiver, forms_of
 
 TENANT_OF_SLOT = ("acme", "acme", "birch", None, "*")
@@ -33,7 +33,7 @@ WAITS = {
     "six days": 6 * 86400,
     "eight days": 8 * 86400,
 }
-_OLDER = re.compile(r'name="older"\s+value="(?P<count>\d+)"(?P<required> required)?')
+_TICK = re.compile(r'name="apart"\s+value="(?P<count>\d+)"(?P<required> required)?')
 WEIGHTS = {}
 """How often each action is chosen, by name."""
 
@@ -559,7 +559,7 @@ class People:
             return _number(label)
 
         press = _Press(self, person, "/send-missing", number_in, counted, self._fresh(endpoint))
-        press.ticks_older = rng.random() < 0.5
+        press.ticks_apart = rng.random() < 0.5
         told = press.run(page, self._meanwhile(endpoint, rng, may_pause=True))
         if press.form:
             self.world.simulation.finish_bulk_actions()
@@ -635,7 +635,7 @@ class People:
             return _own(lost(), incident)
 
         press = _Press(self, person, "/discard-missing", number_in, counted, may_be_closed)
-        press.ticks_older = rng.random() < 0.5
+        press.ticks_apart = rng.random() < 0.5
         dialog = person.open(html.unescape(link[1]))
         told = press.run(dialog, self._meanwhile(endpoint, rng, may_pause=False))
         self.world.simulation.finish_bulk_actions()
@@ -660,19 +660,24 @@ class _Press:
         self._affected = affected
         self._slack = slack
         self.form = None
-        self.ticks_older = False
+        self.ticks_apart = False
 
     def _read(self, page):
         shown, due = self._number_in(page), len(self._affected())
         require(due - self._slack() <= shown <= due, "a button's number", f"{shown}, not {due}")
         self.form = _form_for(page, self._path)
-        if (tick := _OLDER.search(page)) and (self.ticks_older or tick["required"]):
-            self.form.fields["older"] = tick["count"]
+        if (tick := _TICK.search(page)) and (self.ticks_apart or tick["required"]):
+            self.form.fields["apart"] = tick["count"]
         return shown
 
     def chosen_of(self, entries, incident):
-        """Older dead letters are included only with their tick."""
-        return entries if self.form and "older" in self.form.fields else _own(entries, incident)
+        """Other troubles' dead letters are included only with their tick."""
+        if self.form and "apart" in self.form.fields:
+            return entries
+        own = _own(entries, incident)
+        deaths = [owed.died_at for owed in entries if owed.died_at and owed not in own]
+        has_later = any(at > incident.began_at for at in deaths)  # then what waits is not hurried
+        return [owed for owed in own if not (has_later and owed.state == "waiting")]
 
     def run(self, page, meanwhile, **fields):
         """Press it, and again if asked. ``form`` is then the one that was carried out, if any."""
@@ -695,7 +700,7 @@ class _Press:
 
 
 def _own(entries, incident):
-    return [owed for owed in entries if not is_older(owed, incident.began_at)]
+    return [owed for owed in entries if not incident.is_apart(owed)]
 
 
 def _form_for(page, path):

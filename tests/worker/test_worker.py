@@ -349,7 +349,6 @@ def test_the_preset_of_a_subscription_decides_what_is_retried(
 @pytest.mark.parametrize(
     ("url", "headers", "reason"),
     [
-        ("http://127.0.0.2:{port}/", None, "invalid_url"),
         ("ftp://127.0.0.1:{port}/", None, "invalid_url"),
         (None, {"Host": "127.0.0.1"}, "invalid_header"),
         (None, {"X-Name": "a\r\nX-Evil: 1"}, "invalid_header"),
@@ -359,18 +358,20 @@ def test_invalid_stored_url_or_header_is_rejected_before_sending(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring,
     url: str | None, headers: dict[str, str] | None, reason: str,
 ) -> None:  # fmt: skip
-    with (
-        Receiver() as receiver,
-        Receiver(address="127.0.0.2", port=receiver.port) as forbidden,
-        run(allow_networks="127.0.0.1"),
-    ):
+    with Receiver() as receiver, run():
         chosen = (url or receiver.url).format(port=receiver.port)
         subscribe(db, endpoint_keyring, chosen, headers=headers)
         id_, _, attempts = settled(db, publish(db), "DLQ")
-    assert attempts == 0
-    assert (receiver.connections, forbidden.connections) == (0, 0)
+    assert (attempts, receiver.connections) == (0, 0)
     row = db.execute("SELECT dead_reason FROM webhook_deliveries WHERE id = %s", (id_,)).fetchone()
     assert row == (reason,)
+
+
+def test_stored_url_that_the_settings_forbid_waits_without_a_request(db, run, endpoint_keyring):
+    with Receiver(address="127.0.0.2") as forbidden, run(allow_networks="127.0.0.1"):
+        subscribe(db, endpoint_keyring, forbidden.url)
+        _, _, attempts = settled(db, publish(db), "RETRIED")
+    assert (attempts, forbidden.connections) == (0, 0)
 
 
 @both_transports

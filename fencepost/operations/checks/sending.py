@@ -128,7 +128,7 @@ def _check_stops(totals: diagnoses.SubscriptionPauseCounts) -> Iterator[DoctorFi
         (totals.paused - totals.failing, f"paused: {paused.detail}", paused.advice),
         (
             totals.failing,
-            "paused because the endpoint kept failing, or answered 410",
+            "paused, and the endpoint had kept failing or answered 410",
             "send a test; if that fails too, ask the customer or remove the subscription",
         ),
         (totals.tenant_paused, f"paused: {tenant_paused.detail}", tenant_paused.advice),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from functools import cache, partial
 from typing import Final
@@ -11,6 +11,7 @@ from uuid import UUID
 from psycopg import sql
 
 from fencepost.deliveries.places import IncidentSpan, Place
+from fencepost.health.incidents import Incident
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
@@ -70,7 +71,10 @@ def parts_of_incident(settled_at: datetime | None, removed_at: datetime | None) 
 
 @cache
 def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
-    """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and their ``{place}``."""
+    """Fill in the deliveries of subscription ``o.id`` as ``{rows}``, ``{place}`` and ``{kind}``.
+
+    ``o`` also has the columns of ``bounds_params``.
+    """
     filled = partial(fill_in, sub="o.id", has_span=True)
     rows = [
         sql.SQL(_SQL.deliveries_to_count_subquery).format(
@@ -78,9 +82,21 @@ def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
         )
         for part in parts
     ]
+    place = filled(_SQL.delivery_place)
     return sql.SQL(template).format(
-        place=filled(_SQL.delivery_place), rows=sql.SQL(" UNION ALL ").join(rows)
+        place=place,
+        kind=sql.SQL(_SQL.kind_apart).format(place=place),
+        rows=sql.SQL(" UNION ALL ").join(rows),
     )
+
+
+def bounds_params(incidents: Collection[Incident]) -> dict[str, object]:
+    """Return the parameters that tell each incident's own deliveries from those apart."""
+    return {
+        "starts": [each.began_at for each in incidents],
+        "ends": [each.over_at for each in incidents],
+        "firsts": [each.first_failure_id for each in incidents],
+    }
 
 
 def list_condition(

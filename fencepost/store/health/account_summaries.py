@@ -14,7 +14,7 @@ from fencepost.health.account_summaries import Lack, Tally
 from fencepost.health.incidents import Incident
 from fencepost.store.health import account_conditions as conditions
 from fencepost.store.health import accounts
-from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
+from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all
 
 _SQL = load_named_statements("health/account_summaries.sql")
@@ -33,7 +33,7 @@ def count_lacks(
     params = _ALL_DELIVERIES | {
         "incidents": encode_uuid_array(each.id for each in incidents),
         "subs": encode_uuid_array(each.subscription_id for each in incidents),
-        "starts": encode_timestamp_array(each.began_at for each in incidents),
+        **conditions.bounds_params(incidents),
         "maximum": MAX_COUNTED_IN_LIST,
     }
     query = conditions.count_statement(_SQL.count_missing_deliveries, conditions.LACKING)
@@ -66,6 +66,7 @@ def read_tallies(
     parts = conditions.parts_of_incident(incident.settled_at, removed_at)
     params = conditions.incident_params(incident.id, incident.span) | {
         **_ALL_DELIVERIES,
+        **conditions.bounds_params([incident]),
         "subs": encode_uuid_array([incident.subscription_id]),
         "maximum": MAX_COUNTED + 1,
         "limit": MAX_TALLIES,

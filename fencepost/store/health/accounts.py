@@ -49,7 +49,7 @@ def count_lacking_deliveries(
     subscription had its tenant, as a tenant's own connection does anyway.
     """
     params = {"until": until, "for_customer": for_customer, "maximum": maximum + 1}
-    return _count_places(conn, conditions.LACKING, subs, params | {"older_than": None})
+    return _count_places(conn, conditions.LACKING, subs, params | conditions.bounds_params(()))
 
 
 def _count_places(
@@ -59,8 +59,8 @@ def _count_places(
     accounts = dict.fromkeys(subs, Account())
     with conn.cursor(row_factory=dict_row) as cur:
         for row in cur.execute(query, params | {"subs": encode_uuid_array(subs)}):
-            id_, is_older = row.pop("id"), row.pop("is_older")
-            accounts[id_] += Account(older=(Account(**row),)) if is_older else Account(**row)
+            id_ = row.pop("id")
+            accounts[id_] += Account(apart=(Account(**row),)) if row["kind"] else Account(**row)
     return accounts
 
 
@@ -189,18 +189,18 @@ def _read_parts(
     sub = incident.subscription_id
     params = conditions.incident_params(incident.id, incident.span)
     params |= {"sub": sub, "until": until, "for_customer": for_customer, "maximum": MAX_COUNTED + 1}
-    account = _count_places(conn, parts, [sub], params | {"older_than": incident.began_at})[sub]
+    account = _count_places(conn, parts, [sub], params | conditions.bounds_params([incident]))[sub]
     if incident.settled_at and incident.ended_by != IncidentEnd.REMOVED:
         periods = tuple(each._replace(is_settled=True) for each in periods)
     in_place = partial(
         conditions.list_condition, incident.id, None, is_indexed=False, has_span=True
     )
     rows = conn.execute(_READ_DISCARDS, params).fetchall()
-    if account.with_older.discarded and not (rows or for_customer):
+    if account.with_apart.discarded and not (rows or for_customer):
         is_discarded = in_place(Place.DISCARDED)
         query = sql.SQL(_SQL.read_discards_from_trail).format(is_discarded=is_discarded)
         rows += conn.execute(query, params)
-    if account.with_older.erased:
+    if account.with_apart.erased:
         events = sql.SQL(_SQL.erased_events_with_delivery_subquery).format(
             is_erased=in_place(Place.ERASED)
         )

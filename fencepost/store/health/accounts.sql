@@ -1,7 +1,7 @@
 -- The account of an endpoint's events (health/account.py). Its counts and its lists are built from the same fragments.
 --
 -- An endpoint's missing deliveries belong to no single incident: all that are missing now count, however old.
--- Those that had died before an incident began are counted apart, as "older".
+-- But those of other troubles are counted apart.
 -- An incident adds its history: the deliveries that arrived late or were discarded since it began.
 --
 -- In a fragment, d is a delivery and {sub} the id of its subscription. {i[column]} reads a column of the incident.
@@ -104,7 +104,7 @@ SELECT d.id FROM webhook_deliveries d WHERE {condition}
 d.id = ANY (ARRAY({ids}))
 
 -- name: deliveries_to_count_subquery
-(SELECT d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
+(SELECT d.id, d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
         d.last_status, d.dead_reason, d.created_at, d.dead_at, d.discarded_at,
         d.next_attempt_at, d.deferred_from, d.deferred_until
    FROM webhook_deliveries d
@@ -112,12 +112,22 @@ d.id = ANY (ARRAY({ids}))
     AND ({is_history} OR (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE)
   LIMIT %(maximum)s)
 
+-- name: kind_apart
+-- NULL for an incident's own delivery. It is "retried" if it had failed before the incident, and still waits.
+CASE WHEN d.dead_at < o.began_at THEN 'older'
+     WHEN d.dead_at > o.over_at THEN 'later'
+     WHEN d.dead_at IS NULL AND d.id < o.first_id AND d.last_error IS NOT NULL
+     THEN (SELECT 'retried' FROM webhook_delivery_attempts a
+            WHERE a.delivery_id = d.id AND a.state = 'FAILED' AND a.created_at < o.began_at
+              AND {place} IN ('waiting', 'held') LIMIT 1) END
+
 -- name: count_deliveries_by_place
 -- All counts are in one statement, so that a delivery that changes state meanwhile is counted once.
 SELECT o.id, c.*
-  FROM unnest(%(subs)s::uuid[]) AS o(id)
+  FROM unnest(%(subs)s::uuid[], %(starts)s::timestamptz[], %(ends)s::timestamptz[], %(firsts)s::uuid[])
+       AS o(id, began_at, over_at, first_id)
  CROSS JOIN LATERAL (
-       SELECT (d.dead_at < %(older_than)s) IS TRUE AS is_older,
+       SELECT d.kind,
               count(*) FILTER (WHERE d.place = 'arrived') AS arrived,
               count(*) FILTER (WHERE d.place = 'waiting') AS waiting,
               count(*) FILTER (WHERE d.place = 'held') AS paused,
@@ -132,8 +142,8 @@ SELECT o.id, c.*
                                  AND d.place IN ('waiting', 'held', 'dead')) AS staying,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
               min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_paused_at,
-              max(d.dead_at) FILTER (WHERE d.place IS NOT NULL AND d.discarded_at IS NULL) AS dead_at
-         FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
+              max(coalesce(d.dead_at, d.created_at)) FILTER (WHERE d.place IS NOT NULL AND d.discarded_at IS NULL) AS dated
+         FROM (SELECT {place} AS place, {kind} AS kind, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
                       {is_on_hold} AS is_on_hold,
                       d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe
                  FROM ({rows}) d OFFSET 0) d

@@ -228,14 +228,16 @@ SELECT {alert_columns}
 -- name: why_unresolved
 -- Why events still cannot leave as alert a closes, or NULL.
 -- Short of a stop, the alert of an incident that has not recovered closes only if its failures were withdrawn.
-CASE WHEN (SELECT s.removed_at IS NOT NULL OR {is_sending_paused} FROM webhook_subscriptions s
+CASE WHEN (SELECT s.removed_at IS NOT NULL OR s.state = 'paused' FROM webhook_subscriptions s
             WHERE s.id = a.subscription_id) THEN 'stop'
+     WHEN (SELECT {has_paused_tenant} FROM webhook_subscriptions s WHERE s.id = a.subscription_id) THEN 'blocked'
      WHEN a.kind = 'subscription.failing'
           AND (SELECT true FROM webhook_open_incidents i
                 WHERE i.subscription_id = a.subscription_id AND i.began_at <= a.opened_at) THEN 'ours'
      WHEN '%%' = ANY (webhook_held_types())
           OR EXISTS (SELECT FROM webhook_routes o WHERE o.failing_since IS NOT NULL)
           OR EXISTS (SELECT FROM webhook_releases h WHERE h.reason = 'local_error' AND h.due_at > t.now)
+          OR a.kind = 'sending.held' AND cardinality(webhook_held_types()) > 0
           OR a.kind = 'deliveries.blocked' AND ({is_block_hidden}) THEN 'blocked' END
 
 -- name: is_block_hidden

@@ -11,7 +11,8 @@ SELECT f.id, f.seq, accepted.at - {first_attempt_at} >= %(age)s AS is_bad,
  CROSS JOIN LATERAL ({acceptance_subquery}) accepted
  CROSS JOIN unnest(g.ids, g.seqs) AS f(id, seq)
  WHERE CASE WHEN (f.id < fencepost_uuid7_floor(accepted.at + interval '1 millisecond')) IS NOT TRUE THEN false
-            WHEN f.id < fencepost_uuid7_floor(outage.until) AND accepted.has_outlasted_outage IS NOT TRUE THEN false
+            WHEN f.id < fencepost_uuid7_floor(outage.until) AND accepted.has_outlasted_outage IS NOT TRUE
+                 AND {first_attempt_at} > outage.since - %(age)s THEN false
             ELSE {was_failing_when_accepted} END
 
 -- name: last_outage_subquery
@@ -23,7 +24,7 @@ SELECT i.down_since AS since, coalesce(i.recovered_at, i.closed_at, g.at) + inte
 -- name: acceptance_subquery
 -- When the endpoint last accepted an event, and whether most of its latest events fail.
 -- A rejection is left out, since it is no further failure and counts by itself.
--- What waited for an outage may fail by a relapse, until the endpoint accepts an event that came after the outage.
+-- What began to fail in an outage may fail by a relapse, until the endpoint accepts an event that came after the outage.
 -- An event that arrives after it has failed for long shows an outage too, however few events there were.
 SELECT max(d.accepted_at) FILTER (WHERE NOT d.has_failed_for_long) AS at,
        2 * count(d.accepted_at) < count(*) AS do_most_fail,

@@ -264,7 +264,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
            AND NOT {has_paused_tenant}) AS paused,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
-           AND NOT {has_paused_tenant} AND s.stop_cause IN ('failing', 'gone')) AS failing,
+           AND NOT {has_paused_tenant}
+           AND (s.stop_cause IN ('failing', 'gone') OR s.id IN (SELECT i.subscription_id FROM webhook_open_incidents i))) AS failing,
        (SELECT count(*)
           FROM webhook_tenants n
          CROSS JOIN LATERAL (

@@ -89,7 +89,7 @@ def test_send_missing_replays_all_missing_events_and_settles_the_incident(
     assert text(page, "send-missing", "</button>") == "Replay 4 events"
 
     for _ in range(2):  # a double click
-        assert post(operator, f"{url}/send-missing", count="4", older="1").location == url
+        assert post(operator, f"{url}/send-missing", count="4", apart="1").location == url
     assert records.value("SELECT count(*) FROM webhook_replays WHERE state <> 'DRAFT'") == 1
     deliver_what_is_due(records)
 
@@ -120,10 +120,10 @@ def test_an_older_dead_letter_is_named_apart_and_stays_unless_it_is_ticked(
         page = client.get(root + url).text
         assert text(page, "headline", "</h1>") == "This outage lost nothing"
         assert counts(page) == {"touched": 4, "arrived": 4, "waiting": 0, "dead": 0}
-        assert text(page, "older", "</p>").endswith(f"lacks 1 older {noun} from {day} .")
-        link = re.search(r'data-testid="older".*?href="([^"]+)"', page, re.DOTALL)[1]
+        assert text(page, "apart", "</p>").endswith(f"lacks 1 older {noun} from {day} .")
+        link = re.search(r'data-testid="apart".*?href="([^"]+)"', page, re.DOTALL)[1]
         assert matches(client, html.unescape(link)) == "1"
-        assert re.search(r'name="older"\s+value="1" required', page)
+        assert re.search(r'name="apart"\s+value="1" required', page)
     assert text(operator.get("/overview").text, "unsettled") is None
     api = Api(app.test_client(), {"admin": records.token("admin")})
     assert api.get(url)["account"]["dead"] == 1
@@ -277,7 +277,7 @@ def test_incident_api_and_command_return_the_same_data(
     shown = api.get(f"/incidents/{incident}")
     assert shown == command.json("incident", "show", incident)
     assert (shown["account"]["dead"], shown["summary"]) == (4, "acme/erp is failing")
-    assert "4 events and 1 older" in command.run("incident", "list").stdout
+    assert "4 events and 1 from other times" in command.run("incident", "list").stdout
     assert "First failure" in command.run("incident", "show", incident).stdout
 
     narrow = {"Authorization": f"Bearer {records.token('operator', scopes=['incidents'])}"}
@@ -388,13 +388,17 @@ def test_incident_list_counts_missing_and_erased_events(
     def lacks(client, root=""):
         return text(client.get(f"{root}/incidents").text, f"lacks-{incident}", "</td>")
 
-    assert lacks(viewer) == "4 events and 1 older"
+    assert lacks(viewer) == "4 events and 1 from other times"
     api = Api(app.test_client(), {"admin": records.token("admin")})
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     records.conn.execute("SELECT webhook_publish_json('invoice.paid', '{}', tenant => 'acme')")
     with records.conn.transaction():
         event = records.value("SELECT event_id FROM webhook_deliveries ORDER BY id LIMIT 1")
         events.erase_event(records.conn, event, actor="test")
-    assert lacks(viewer) == lacks(portal_client(app, records), "/portal") == "5 events and 1 older"
+    assert (
+        lacks(viewer)
+        == lacks(portal_client(app, records), "/portal")
+        == "5 events and 1 from other times"
+    )
     monkeypatch.setattr(account_summaries, "MAX_COUNTED_IN_LIST", 1)
     assert lacks(viewer) == "at least 2 events"

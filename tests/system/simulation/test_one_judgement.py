@@ -8,6 +8,7 @@ from fencepost.models import AttemptResult, ErrorClass
 from fencepost.operations.checks.sending import check_delivery_health, check_outbound_connectivity
 from fencepost.store.health.status import DatabaseStatus
 from support.small_ledger import MINUTE, Span, Trouble
+from support.world import forms_of
 
 pytestmark = pytest.mark.slow
 
@@ -158,6 +159,7 @@ def test_a_stop_does_not_resolve_what_our_settings_block(world, stop):
     wait(world, 14)
     if stop == "pause":
         world.calls.post(f"/subscriptions/{shop.id}/pause", json={})
+        shop.pauses.append(Span(world.now))
     else:
         world.calls.post("/holds", json={"event_types": ["*"], "reason": "a bad deploy"})
     wait(world, 25)
@@ -175,3 +177,39 @@ def test_an_outage_that_lost_nothing_names_an_older_loss_with_its_date(world):
     (end,) = [each for each in mail_to(world, "11") if "works again" in each]
     assert "works again. No event was lost." in end
     assert f"it still lacks 1 older event from {day}." in end
+
+
+@pytest.mark.parametrize("events", [1, 4, 12])
+def test_an_outage_is_not_charged_with_a_bad_event_from_before(world, events):
+    shop = world.ledger.endpoints[0]
+    day = f"{world.simulation.now:%Y-%m-%d}"
+    (bad,) = world.publish("11")
+    world.bad_events[bad] = 500, Trouble("a bad event", "http_5xx")
+    for status, count, minutes in ((200, 1, 2), (200, 5, 10), (503, events, 18), (200, 0, 50)):
+        world.servers[shop] = lambda _, status=status: (status, 0)
+        for _ in range(count):
+            world.publish("11")
+        wait(world, minutes)
+    _, end = mail_to(world, "11")
+    assert "works again. No event was lost." in end
+    assert end.endswith(f"it still lacks 1 older event from {day}.")
+    (incident,) = world.api("/incidents")["data"]
+    assert (incident["status"], incident["relapses"]) == (503, 0)
+
+
+def test_an_outage_is_not_charged_with_a_later_ones_dead_letters(world):
+    shop = world.ledger.endpoints[0]
+    for status, count, minutes in ((422, 3, 2), (200, 1, 30), (422, 2, 2), (200, 1, 2)):
+        world.servers[shop] = lambda _, status=status: (status, 0)
+        for _ in range(count):
+            world.publish("11")
+        wait(world, minutes)
+    _, first = world.api("/incidents")["data"]
+    operator = world.person(None)
+    page = operator.read(f"/incidents/{first['id']}")
+    assert "has missed 3 events" in page
+    assert "Also replay 2 later dead letters" in page
+    (form,) = [each for each in forms_of(page) if each.action.endswith("/send-missing")]
+    operator.submit(form)
+    wait(world, 2)
+    assert [each.has_arrived for each in shop.deliveries] == [*[True] * 4, False, False, True]
