@@ -188,7 +188,7 @@ def _place_url(report: IncidentReport, place: Place) -> str | None:
             return url_for("events.index", passed_by=sub.id, **period)
         return url_for("deliveries.index", sub=sub.id, unsent=1, picked=NOTHING_PICKED, **period)
     scope = place_filter(report, place)
-    return scope and delivery_list_url(scope)
+    return delivery_list_url(scope) if scope else None
 
 
 def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter | None:

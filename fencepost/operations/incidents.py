@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
@@ -229,7 +229,8 @@ class _Sending:
         since = self._sub.created_at if account.is_lower_bound else account.oldest_at
         incident = self._report.incident
         kinds_apart = {each.kind for each in account.apart if each.dead}
-        terms = {"failed_since": max(since, incident.began_at) if kinds_apart else since}
+        since = max(since, incident.began_at) if kinds_apart else since
+        terms: dict[str, Any] = {"failed_since": since}
         if "later" in kinds_apart:  # only a filter of dead letters can end before them
             scope, terms = own_dead_letters(replace(scope, discarded=False), incident), {}
         draft = bulk.draft_replay(self._ctx, scope, reason=self._reason, **terms)
