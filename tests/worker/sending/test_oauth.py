@@ -269,8 +269,9 @@ def test_a_tenants_token_server_is_guarded_as_its_endpoint_is(sending):
         sending.subscribe(receiver.url, oauth2=server.client, tenant="acme")
         sending.db.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
         with sending.worker(tenant_allow_networks="127.0.0.2/32"):
-            assert "is not allowed" in sending.rows("FAILED")[0][1]
-    assert server.forms == []
+            sending.rows("RELEASED")
+    ((reason,),) = sending.db.execute("SELECT reason FROM webhook_releases")
+    assert (reason, server.forms) == ("url_forbidden", [])
 
 
 def test_worker_of_the_previous_release_can_use_new_oauth2_clients(
