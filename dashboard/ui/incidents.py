@@ -25,7 +25,7 @@ from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, Whose, reason_for_code
-from fencepost.deliveries.states import WAITING
+from fencepost.deliveries.states import UNFINISHED, WAITING
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
@@ -197,7 +197,8 @@ def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter | None:
     if not any(each.count_in(place) for each in report.account.apart):
         return scope
     if place in {Place.WAITING, Place.PAUSED}:
-        return replace(scope, since=report.account.oldest_at)
+        own = replace(scope, since=report.account.oldest_at, until=report.incident.over_at)
+        return own if report.account.count_in(place) else None
     if is_portal_request() and place is not Place.DEAD:  # its "failed" is never cancelled
         return None
     return own_dead_letters(scope, report.incident)
@@ -207,10 +208,12 @@ def link_what_is_apart(report: IncidentReport) -> list[tuple[str, str]]:
     """Return the words and the URL for each kind of what the endpoint lacks besides."""
     incident = report.incident
     of_sub = DeliveryFilter(sub=(report.subscription.id,))
+    own_since = min(incident.began_at, report.account.oldest_at or incident.began_at)
     scopes = {
         "older": narrow_to_dead_letters(replace(of_sub, until=incident.began_at)),
         "later": narrow_to_dead_letters(replace(of_sub, since=incident.over_at)),
-        "retried": replace(of_sub, state=tuple(sorted(WAITING)), until=incident.began_at),
+        "retried": replace(of_sub, state=tuple(sorted(UNFINISHED)), until=own_since),
+        "newer": replace(of_sub, state=tuple(sorted(UNFINISHED)), since=incident.over_at),
     }
     noun = "event" if is_portal_request() else "dead letter"
     return [
@@ -266,7 +269,8 @@ def waiting_filter(report: IncidentReport) -> DeliveryFilter | None:
     """Return the filter for a bulk discard of what waits, if any does. The portal has none."""
     if is_portal_request() or not (report.account.waiting or report.account.paused):
         return None
-    return DeliveryFilter(sub=(report.subscription.id,), state=tuple(sorted(WAITING)))
+    of_sub = DeliveryFilter(sub=(report.subscription.id,), until=report.incident.over_at)
+    return replace(of_sub, state=tuple(sorted(WAITING)))
 
 
 def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:

@@ -15,7 +15,8 @@ from fencepost.text import format_count_with_noun, format_duration
 
 MAX_COUNTED: Final = 100_000
 """The cap on each count. A higher count means "more than this"."""
-_WORDS_BY_KIND_APART: Final = {"older": "older {}", "later": "later {}", "retried": "older event"}
+_WORDS_IF_WAITING: Final = {"retried": "older event", "newer": "later event"}
+_KINDS_APART: Final = ("older", "later", *_WORDS_IF_WAITING)
 
 
 class GivenUp(NamedTuple):
@@ -95,7 +96,7 @@ class Account:
         oldest_at: when the oldest missing delivery was created.
         dated: when the newest missing delivery died, or else was created.
         apart: the accounts of what is not the incident's, which no other field counts.
-        kind: of an account that is ``apart``, a key of ``_WORDS_BY_KIND_APART``.
+        kind: of an account that is ``apart``, one of ``_KINDS_APART``.
         later: the events that are missing now, if this is the account of a settled incident.
         later_erased: the endpoint's current ``to_close``, if the incident is settled.
         nodes_away: the nodes that may have its events, and could not be asked.
@@ -147,16 +148,14 @@ class Account:
         """The account of all that the endpoint lacks, as the API and the commands give it."""
         return sum(self.apart, replace(self, apart=()))
 
-    def apart_in_words(
-        self, noun: str = "dead letter", kinds: Iterable[str] = _WORDS_BY_KIND_APART
-    ) -> str:
+    def apart_in_words(self, noun: str = "dead letter", kinds: Iterable[str] = _KINDS_APART) -> str:
         """Count what the endpoint lacks apart from the incident, with dates. May be empty."""
         clauses = []
         for kind in kinds:
             part = sum((each for each in self.apart if each.kind == kind), Account())
             if (count := part.missing + part.to_close) and part.dated:
                 date = f"{'from' if count == 1 else 'up to'} {part.dated.astimezone(UTC):%Y-%m-%d}"
-                words = _WORDS_BY_KIND_APART[kind].format(noun)
+                words = _WORDS_IF_WAITING.get(kind, f"{kind} {noun}")
                 clauses.append(f"{format_count_with_noun(count, words)} {date}")
         return " and ".join(clauses)
 

@@ -162,7 +162,7 @@ def _dead_letters_to_mail_item(notice: EndpointNotice) -> MailItem:
         "title": f"Your webhook endpoint {notice.name} has missed {events}",
         "about": notice.origin,
         "text": f"We first gave up on an event at {format_utc_minute(notice.since)}. {cause}"
-        f" {_RESEND_ADVICE}",
+        f" This count leaves out what we have told you of before. {_RESEND_ADVICE}",
         "is_good": False,
         "kind": notice.kind,
     }

@@ -228,11 +228,13 @@ class _Sending:
         # Beyond the cap of the count, older deliveries may be missing.
         since = self._sub.created_at if account.is_lower_bound else account.oldest_at
         incident = self._report.incident
-        kinds_apart = {each.kind for each in account.apart if each.dead}
+        kinds_apart = {each.kind for each in account.apart if each.missing}
         since = max(since, incident.began_at) if kinds_apart else since
         terms: dict[str, Any] = {"failed_since": since}
         if "later" in kinds_apart:  # only a filter of dead letters can end before them
             scope, terms = own_dead_letters(replace(scope, discarded=False), incident), {}
+        elif "newer" in kinds_apart:
+            scope = replace(scope, until=incident.over_at)
         draft = bulk.draft_replay(self._ctx, scope, reason=self._reason, **terms)
         if draft.eligible:
             self.replay = bulk.start_own_draft(self._ctx, draft)

@@ -76,14 +76,17 @@ class Incident:
         """Whether it died before the incident began, or after it was over."""
         if entry.died_at is None:
             return False
-        is_later = self.recovered_at and entry.died_at > self.recovered_at + RELAPSE_WITHIN
-        return entry.died_at < self.began_at or bool(is_later)
+        return entry.died_at < self.began_at or self._is_over_at(entry.died_at)
+
+    def _is_over_at(self, at):
+        return bool(self.recovered_at) and at > self.recovered_at + RELAPSE_WITHIN
 
     def is_apart(self, owed):
-        """Whether it died apart, or had failed before the incident and still waits."""
+        """Whether it died apart, or waits and is from after the incident or failed before it."""
         if owed.state != "waiting" or owed.is_erased:
             return self.has_died_apart(owed)
-        return bool(owed.failures) and owed.failures[0] < self.began_at and owed.since < self.first
+        had_failed = any(at < self.began_at for at in owed.failures) and owed.since < self.first
+        return had_failed or self._is_over_at(owed.since)
 
 
 class Judge:
@@ -120,7 +123,7 @@ class Judge:
         for endpoint in self._endpoints:
             late, on_hold = set(ledger.late(endpoint)), set(ledger.on_hold(endpoint))
             places = Counter(to_fetch=len(ledger.to_fetch(endpoint, self.trouble_since(endpoint))))
-            failed = []
+            unsent = []
             for owed in endpoint.owed.values():
                 place = ledger.place(endpoint, owed)
                 counts = Counter(
@@ -130,9 +133,9 @@ class Judge:
                     to_close=place == "erased" and owed.is_closed is False,
                 )
                 places.update(counts)
-                if owed.failures and owed.state in {"waiting", "dead"}:
-                    failed.append((replace(owed, event=replace(owed.event)), counts))
-            endpoint.snapshots.append(Snapshot(ledger.now, places, failed))
+                if owed.state in {"waiting", "dead"}:
+                    unsent.append((replace(owed, event=replace(owed.event)), counts))
+            endpoint.snapshots.append(Snapshot(ledger.now, places, unsent))
 
     # States, health and stages
 
@@ -254,6 +257,7 @@ class Judge:
     # An incident's account and headline
 
     def check_incident(self, endpoint, incident, *, as_customer):
+        ledger = self._ledger
         found = self._screens.api(f"/incidents/{incident.id}")
         account = found["account"]
         self._check_account(endpoint, incident, account)
@@ -267,7 +271,9 @@ class Judge:
         for name, url, count in _TILE.findall(page):
             most = account[name] - apart[name]
             may_have_died = account.get("erased", 0) if name in {"touched", "erased"} else 0
-            is_right = most - may_have_died <= int(count) <= most
+            fresh = len(ledger.at(endpoint, "waiting")) - account["waiting"]  # in neither count
+            slack = fresh if name in {"touched", "waiting"} and apart["waiting"] else 0
+            is_right = most - may_have_died <= int(count) <= most + slack
             require(is_right, "page and API agree", f"{name} {count} {account} {apart}")
             is_listed = person.role == "operator" or name == "dead" or int(count) == account[name]
             if int(count) and name != "touched" and is_listed:
@@ -690,7 +696,7 @@ def _given_up(endpoint, incident, until, now=None):
 
 def _fault_in_words(words, snapshot, incident, given_up, is_over):
     """Return what is untrue in a sentence about what an endpoint lacks, or None."""
-    apart = sum((counts for owed, counts in snapshot.failed if incident.is_apart(owed)), Counter())
+    apart = sum((counts for owed, counts in snapshot.unsent if incident.is_apart(owed)), Counter())
     places = snapshot.places - (Counter() if incident.settled_at else apart)
     if _NOTHING_AT_ALL.search(words) and apart.keys() - {"erased"}:
         return "it lacks the events of other troubles"

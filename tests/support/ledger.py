@@ -66,11 +66,11 @@ class GivenUp:
 
 
 class Snapshot(NamedTuple):
-    """What an endpoint lacked at one time. ``failed`` has copies of entries, with places."""
+    """What an endpoint lacked at one time. ``unsent`` has copies of entries, with places."""
 
     at: datetime
     places: Counter
-    failed: list[tuple[Owed, Counter]]
+    unsent: list[tuple[Owed, Counter]]
 
 
 @dataclass(eq=False)
@@ -236,6 +236,8 @@ class Endpoint:
 
     def may_be_bad(self, owed):
         """Whether the endpoint has accepted another event since this one began to fail."""
+        if self.kind == "ordered":
+            return False
         return bool(owed.failures and self.accepted_at) and owed.failures[0] <= self.accepted_at
 
     @property

@@ -113,9 +113,10 @@ d.id = ANY (ARRAY({ids}))
   LIMIT %(maximum)s)
 
 -- name: kind_apart
--- NULL for an incident's own delivery. It is "retried" if it had failed before the incident, and still waits.
+-- NULL for an incident's own delivery. What still waits is "retried" if it had failed before, or else "newer".
 CASE WHEN d.dead_at < o.began_at THEN 'older'
      WHEN d.dead_at > o.over_at THEN 'later'
+     WHEN d.created_at > o.over_at AND {place} IN ('waiting', 'held') THEN 'newer'
      WHEN d.dead_at IS NULL AND d.id < o.first_id AND d.last_error IS NOT NULL
      THEN (SELECT 'retried' FROM webhook_delivery_attempts a
             WHERE a.delivery_id = d.id AND a.state = 'FAILED' AND a.created_at < o.began_at

@@ -7,6 +7,7 @@ SELECT f.id, f.seq, accepted.at - {first_attempt_at} >= %(age)s AS is_bad,
           FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[], %(ids)s::uuid[], %(seqs)s::bigint[])
                AS f(sub, at, id, seq)
          GROUP BY f.sub, f.at) g
+  JOIN webhook_subscriptions s ON s.id = g.sub AND NOT s.ordered    -- there, one event stops all
   LEFT JOIN LATERAL ({last_outage_subquery}) outage ON true
  CROSS JOIN LATERAL ({acceptance_subquery}) accepted
  CROSS JOIN unnest(g.ids, g.seqs) AS f(id, seq)
@@ -49,13 +50,22 @@ SELECT d.event_type, d.current_state, d.attempt_count, d.last_error, d.dead_reas
  ORDER BY d.subscription_id DESC, d.id DESC LIMIT 100
 
 -- name: was_failing_when_accepted
--- A delivery that had arrived and was replayed begins anew.
-(SELECT a.state = 'FAILED' FROM webhook_delivery_attempts a
+-- A replayed delivery begins anew, unless it had died although the endpoint accepted others.
+(SELECT CASE a.state WHEN 'DLQ' THEN {was_another_accepted_before_a} ELSE a.state = 'FAILED' END
+   FROM webhook_delivery_attempts a
   WHERE a.delivery_id = f.id AND a.seq < f.seq
-    AND (a.state = 'DELIVERED'
+    AND (a.state IN ('DLQ', 'DELIVERED')
          OR a.state = 'FAILED' AND a.detail ->> 'class' = ANY (%(causes)s::text[]) AND a.created_at <= accepted.at)
   ORDER BY a.delivery_id DESC, a.seq DESC LIMIT 1)
 
+-- name: was_another_accepted_before_a
+EXISTS (SELECT FROM (SELECT d.event_type, d.current_state, d.updated_at FROM webhook_deliveries d
+                      WHERE d.subscription_id >= g.sub
+                        AND (d.subscription_id, d.id) < (g.sub, fencepost_uuid7_floor(a.created_at))
+                      ORDER BY d.subscription_id DESC, d.id DESC LIMIT %(latest)s) d
+         WHERE d.current_state = 'DELIVERED' AND NOT {is_own_type(d.event_type)}
+           AND d.updated_at BETWEEN {first_attempt_at} + %(age)s AND a.created_at)
+
 -- name: first_attempt_at
-(SELECT a.created_at FROM webhook_delivery_attempts a
-  WHERE a.delivery_id = f.id AND a.state = 'ATTEMPTED' ORDER BY a.delivery_id, a.seq LIMIT 1)
+(SELECT b.created_at FROM webhook_delivery_attempts b
+  WHERE b.delivery_id = f.id AND b.state = 'ATTEMPTED' ORDER BY b.delivery_id, b.seq LIMIT 1)

@@ -204,12 +204,17 @@ def test_an_outage_is_not_charged_with_a_later_ones_dead_letters(world):
         for _ in range(count):
             world.publish("11")
         wait(world, minutes)
-    _, first = world.api("/incidents")["data"]
+    world.servers[shop] = lambda each: (503 if each is waiting else 200, 0)
+    (waiting,) = world.publish("11")
+    wait(world, 2)
+    *_, first = world.api("/incidents")["data"]
     operator = world.person(None)
     page = operator.read(f"/incidents/{first['id']}")
     assert "has missed 3 events" in page
     assert "Also replay 2 later dead letters" in page
+    assert "1 later event from" in page
+    assert "discard-waiting" not in page
     (form,) = [each for each in forms_of(page) if each.action.endswith("/send-missing")]
     operator.submit(form)
     wait(world, 2)
-    assert [each.has_arrived for each in shop.deliveries] == [*[True] * 4, False, False, True]
+    assert [each.has_arrived for each in shop.deliveries[:6]] == [*[True] * 4, False, False]

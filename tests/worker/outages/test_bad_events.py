@@ -13,6 +13,14 @@ def opened(receivers):
     return receivers.column("SELECT cause FROM webhook_incidents WHERE opened_at IS NOT NULL")
 
 
+def replay_dead_letters(receivers):
+    conn = receivers.simulation.root
+    for id_ in receivers.column("SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL"):
+        with conn.transaction():
+            deliveries.replay_delivery(conn, id_, actor="dana")
+    receivers.run(HOUR, every=300)
+
+
 def fail_one_type(receivers, reply):
     receivers.answer(lambda request: reply if request.type == "bad.one" else OK)
 
@@ -122,12 +130,23 @@ def test_it_stays_quiet_when_a_batch_follows_its_outage(receivers):
 def test_the_replay_of_its_dead_letter_opens_nothing(receivers):
     receivers.add(max_attempts=5)
     bad = publish_bad_and_good(receivers)
+    receivers.run(40)
+    receivers.publish()
     receivers.run(HOUR, every=300)
-    (delivery,) = receivers.column("SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL")
-    with receivers.simulation.root.transaction():
-        deliveries.replay_delivery(receivers.simulation.root, delivery, actor="dana")
-    receivers.run(HOUR, every=300)
+    replay_dead_letters(receivers)
     assert (receivers.requests_by_event[bad], opened(receivers)) == (10, [])
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_other_dead_letters_that_are_replayed_show_an_outage(receivers, ordered):
+    receivers.add(ordered=ordered)
+    for reply, count in ((AttemptResult(422), 1), (OK, 12)):
+        receivers.answer(reply)
+        receivers.publish(count)
+        receivers.run(120, every=60)
+    receivers.answer(UNAVAILABLE)
+    replay_dead_letters(receivers)
+    assert opened(receivers) == ["http_5xx"]
 
 
 def test_a_410_to_it_still_stops_the_endpoint(receivers):
