@@ -199,7 +199,8 @@ def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter | None:
     if place in {Place.WAITING, Place.PAUSED}:
         own = replace(scope, since=report.account.oldest_at, until=report.incident.over_at)
         return own if report.account.count_in(place) else None
-    if is_portal_request() and place is not Place.DEAD:  # its "failed" is never cancelled
+    # What is erased may still wait, and the portal's "failed" is never cancelled.
+    if place is Place.ERASED or (place is Place.DISCARDED and is_portal_request()):
         return None
     return own_dead_letters(scope, report.incident)
 

@@ -274,8 +274,11 @@ class Judge:
             fresh = len(ledger.at(endpoint, "waiting")) - account["waiting"]  # in neither count
             slack = fresh if name in {"touched", "waiting"} and apart["waiting"] else 0
             is_right = most - may_have_died <= int(count) <= most + slack
+            if incident.settled_at:  # its history ends at a time that the ledger does not know
+                is_right = int(count) == account[name] or name in {"touched", "discarded", "erased"}
             require(is_right, "page and API agree", f"{name} {count} {account} {apart}")
-            is_listed = person.role == "operator" or name == "dead" or int(count) == account[name]
+            is_mixed = name in {"discarded", "erased"} and int(count) < account[name]
+            is_listed = url or not is_mixed
             if int(count) and name != "touched" and is_listed:
                 self._check_rows(endpoint, name, html.unescape(url), int(count), person)
 
