@@ -343,7 +343,7 @@ class Incident:
             self.outage_since = None  # or repeated probes with one bad event would make it down
         elif outcome.excused_by:
             self.has_bad_events = True
-            self._note_success(outcome.excused_by)
+            self.last_success_at = max(filter(None, (outcome.excused_by, self.last_success_at)))
         elif outcome.cause and outcome.delivery_id:
             if self.is_of_own_events or not self._has_failed_since_resume:
                 self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
@@ -440,7 +440,7 @@ class Incident:
         # An earlier success is not a probe's, but that of a request from before the rest.
         if self.rests_since and successes.at >= self.rests_since + PROBE_INTERVAL:
             self._end_rest(successes.at)
-        self._note_success(successes.at)
+        self.last_success_at = max(successes.at, self.last_success_at or successes.at)
         if self.cause in FILTER_OR_TRANSFORM_ERRORS and has_expression:
             # A filter or transform fails before any request, so an older delivery's request can
             # still succeed afterwards. Only a newer delivery shows that the expression works again.
@@ -456,9 +456,6 @@ class Incident:
         self.failing_since = None
         if not self.is_last_outcome_success:
             self.succeeding_since = successes.at
-
-    def _note_success(self, at: datetime) -> None:
-        self.last_success_at = max(at, self.last_success_at or at)
 
     def open_if_failing_enough(self, at: datetime) -> None:
         """Open or reopen the incident if the failures have reached a threshold."""
@@ -611,10 +608,14 @@ class Incident:
             self._mark_recovered(self.succeeding_since or now)
         if self.is_resting(now):  # closing the record would end the rest
             return
-        if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
-            self._close(self.recovered_at + RELAPSE_WINDOW, IncidentEnd.RECOVERED)
+        if self.recovered_at and now >= (at := self._closes_at(self.recovered_at)):
+            self._close(at, IncidentEnd.RECOVERED)
         elif not (self.opened_at or self.has_retries_to_move or self.failed):
             self.closed_at = now
+
+    def _closes_at(self, recovered_at: datetime) -> datetime:
+        at = recovered_at + RELAPSE_WINDOW  # but a run of failures gets its time to relapse
+        return max(at, self.last_failure_at + DOWN_AFTER) if self.streak else at
 
     @property
     def _may_recover(self) -> bool:
@@ -689,7 +690,7 @@ class Incident:
         if self.rests_until and self.is_resting(now):
             yield self.rests_until
         elif self.recovered_at:
-            yield self.recovered_at + RELAPSE_WINDOW
+            yield self._closes_at(self.recovered_at)
         # An automatic pause is due. Evaluate the incident again at once, because the pause is
         # skipped while the subscription's row is locked.
         if self.auto_pause_reason_if_due:

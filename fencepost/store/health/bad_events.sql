@@ -2,17 +2,20 @@
 
 -- name: list_failures_of_bad_events
 SELECT f.id, f.seq, accepted.at - {first_attempt_at} >= %(age)s AS is_bad,
-       CASE WHEN NOT accepted.do_most_fail THEN accepted.at END AS excused_by
+       CASE WHEN NOT latest.do_most_fail THEN accepted.at END AS excused_by
   FROM (SELECT f.sub, f.at, array_agg(f.id) AS ids, array_agg(f.seq) AS seqs
           FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[], %(ids)s::uuid[], %(seqs)s::bigint[])
                AS f(sub, at, id, seq)
          GROUP BY f.sub, f.at) g
   JOIN webhook_subscriptions s ON s.id = g.sub AND NOT s.ordered    -- there, one event stops all
   LEFT JOIN LATERAL ({last_outage_subquery}) outage ON true
- CROSS JOIN LATERAL ({acceptance_subquery}) accepted
+ CROSS JOIN LATERAL ({acceptance_subquery}) latest
  CROSS JOIN unnest(g.ids, g.seqs) AS f(id, seq)
+ CROSS JOIN LATERAL (
+       SELECT CASE WHEN f.id < fencepost_uuid7_floor(latest.long_failure_at + interval '1 millisecond')
+                   THEN latest.prompt_at ELSE latest.at END AS at) accepted
  WHERE CASE WHEN (f.id < fencepost_uuid7_floor(accepted.at + interval '1 millisecond')) IS NOT TRUE THEN false
-            WHEN f.id < fencepost_uuid7_floor(outage.until) AND accepted.has_outlasted_outage IS NOT TRUE
+            WHEN f.id < fencepost_uuid7_floor(outage.until) AND latest.has_outlasted_outage IS NOT TRUE
                  AND {first_attempt_at} > outage.since - %(age)s THEN false
             ELSE {was_failing_when_accepted} END
 
@@ -26,13 +29,16 @@ SELECT i.down_since AS since, coalesce(i.recovered_at, i.closed_at, g.at) + inte
 -- When the endpoint last accepted an event, and whether most of its latest events fail.
 -- A rejection is left out, since it is no further failure and counts by itself.
 -- What began to fail in an outage may fail by a relapse, until the endpoint accepts an event that came after the outage.
--- An event that arrives after it has failed for long shows an outage too, however few events there were.
-SELECT max(d.accepted_at) FILTER (WHERE NOT d.has_failed_for_long) AS at,
+-- An event that arrives after it has failed for long shows an outage too, so it excuses none that failed beside it.
+SELECT max(d.accepted_at) AS at, max(d.long_failure_at) AS long_failure_at,
+       max(d.accepted_at) FILTER (WHERE d.long_failure_at IS NULL) AS prompt_at,
        2 * count(d.accepted_at) < count(*) AS do_most_fail,
        max(d.created_at) FILTER (WHERE d.accepted_at IS NOT NULL)
        > least(outage.until, min(d.accepted_at) FILTER (WHERE d.accepted_at >= outage.since)) AS has_outlasted_outage
   FROM (SELECT d.created_at, CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at END AS accepted_at,
-               d.attempt_count > 1 AND d.updated_at - d.created_at >= %(outage)s AS has_failed_for_long
+               CASE WHEN d.current_state = 'DELIVERED' AND d.attempt_count > 1 AND d.updated_at - d.created_at >= %(outage)s
+                    THEN (SELECT max(a.created_at) FROM webhook_delivery_attempts a
+                           WHERE a.delivery_id = d.id AND a.state = 'FAILED') END AS long_failure_at
           FROM ({newest_deliveries_subquery}) d
          WHERE NOT {is_own_type(d.event_type)}
            AND CASE d.current_state WHEN 'DELIVERED' THEN d.updated_at <= g.at
@@ -42,7 +48,7 @@ SELECT max(d.accepted_at) FILTER (WHERE NOT d.has_failed_for_long) AS at,
 
 -- name: newest_deliveries_subquery
 -- Comparing rows leaves the index of the subscription as the only usable one.
-SELECT d.event_type, d.current_state, d.attempt_count, d.last_error, d.dead_reason, d.discarded_at,
+SELECT d.id, d.event_type, d.current_state, d.attempt_count, d.last_error, d.dead_reason, d.discarded_at,
        d.created_at, d.updated_at
   FROM webhook_deliveries d
  WHERE d.subscription_id >= g.sub
