@@ -27,6 +27,8 @@ CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 DEFAULT_RETENTION: Final = timedelta(days=30)
 """How long finished deliveries are kept, unless a setting says otherwise."""
 
+CANNOT_RECORD_OUTCOMES: Final = "it cannot record outcomes"
+"""Begins the ``trouble`` of such a worker."""
 UNEXPLAINED_PAUSE_REASON: Final = "paused by an operator"
 """A tenant's default reason. Tenants' views give it in place of one that was not meant for them."""
 
@@ -602,6 +604,11 @@ class Worker:
     def is_running(self) -> bool:
         """Whether it still sends heartbeats."""
         return self.health in {"alive", "late"}
+
+    @property
+    def cannot_record_outcomes(self) -> bool:
+        """Whether it runs, and its finished requests stay unrecorded."""
+        return self.is_running and (self.trouble or "").startswith(CANNOT_RECORD_OUTCOMES)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,8 @@ _SETTINGS_BY_HEADING: Final = {
     "Where requests may go": "allow_http allow_networks tenant_allow_networks outgoing_proxy"
     " outgoing_proxy_resolves outgoing_proxy_bypass legacy_ciphers",
     "Storage": "retention_days dead_letter_retention_days audit_retention_days keep_responses"
-    " max_payload_bytes max_batch_bytes require_sealed rebuild_indexes replica_url",
+    " max_payload_bytes max_batch_bytes require_sealed rebuild_indexes replica_url"
+    " connection_limit",
     "Workers": "deadline_seconds connect_seconds concurrency max_in_flight_per_subscription"
     " max_bytes_in_flight lease_seconds transport doorbell worker_bind node_name log_format",
     "Your name on requests": "header_prefix event_type_header user_agent endpoint_notices",

@@ -107,7 +107,7 @@ class BackgroundJobSupervisor:
             except Exception as error:
                 failures += 1
                 if failures >= FAILURES_TO_MARK_JOB_FAILING:
-                    self.failing[name] = _describe_error(error)
+                    self.failing[name] = describe_error(error)
                 raise
             failures = 0
             self.failing.pop(name, None)
@@ -121,8 +121,10 @@ class BackgroundJobSupervisor:
         return lambda: _PAUSED_JOB_POLL_SECONDS if self.wrong_environment else tracked_step()
 
 
-def _describe_error(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return a database error's reason, or else only the type: a message could quote a payload."""
+    if isinstance(error, DatabaseUnavailableError):
+        return str(error)[:300]
     if isinstance(error, psycopg.Error):
         return first_line_of_error(error)[:300]
     return type(error).__name__

@@ -11,6 +11,7 @@ import math
 import random
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -20,6 +21,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.store.connection_slots import ConnectionSlots
 from fencepost.store.connections import (
     STATEMENT_TIMEOUT,
     connect,
@@ -27,7 +29,6 @@ from fencepost.store.connections import (
     is_database_outage,
 )
 from fencepost.store.deadlines import abort_connection
-from fencepost.worker.slots import ConnectionSlots
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +45,7 @@ _MAX_TURN_SECONDS: Final = 1.0
 
 _MAX_SLOT_WAIT_SECONDS: Final = 30.0
 _WAIT_AFTER_REFUSAL_SECONDS: Final = 1.0
+_ASK_AGAIN_AFTER_SECONDS: Final = 10.0
 
 ERRORS_NEEDING_RECONNECT = (
     # "cached plan must not change result type": a migration broke a prepared statement.
@@ -225,6 +227,7 @@ class ReconnectingDbConnection:
         self._slots = ConnectionSlots(max_connections)
         self._borrowers: dict[Connection[Any], threading.Thread] = {}
         self._is_connected = False
+        self._refused_at = -math.inf
         self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``force_index_scans``."""
         self.opened = 0
@@ -258,6 +261,10 @@ class ReconnectingDbConnection:
             finally:
                 self._put_back_connection(conn)
 
+    def limit_to(self, max_connections: int) -> None:
+        """Change how many connections may be open."""
+        self._slots.resize(max_connections)
+
     def abort_use_by(self, thread: threading.Thread) -> None:
         """Shut down the connection on which a thread is stuck, so that its slot becomes free."""
         with self._connection_returned:
@@ -274,13 +281,16 @@ class ReconnectingDbConnection:
 
     def _take_or_connect(self) -> tuple[Connection[Any], bool]:
         """Return a connection, and whether it is new."""
-        if conn := self._take_idle_connection(self._max_wait_seconds):
+        was_refused = time.monotonic() < self._refused_at + _ASK_AGAIN_AFTER_SECONDS
+        patience = _WAIT_AFTER_REFUSAL_SECONDS if was_refused else self._max_wait_seconds
+        if conn := self._take_idle_connection(patience):
             return conn, False
         try:
             return self._connect(), True
         except DatabaseUnavailableError:
             # At the server's connection limit, the connections that are open still work.
             if conn := self._take_idle_connection(_WAIT_AFTER_REFUSAL_SECONDS):
+                self._refused_at = time.monotonic()
                 return conn, False
             raise
 

@@ -47,11 +47,15 @@ class RebuildIndexesStep:
         self._tried_at: dict[str, float] = {}
         self._builder: Connection[Any] | None = None
         self._index_name = ""
+        self.has_connection = True
+        """Whether the worker's budget has a connection for rebuilds."""
 
     def __call__(self) -> float:
         """Follow the running rebuild, or start one. A migration interrupts it."""
         if (wait := self._first_check_at - self._clock()) > 0:
             return wait
+        if not self.has_connection:
+            return CHECK_SECONDS
         with self._db.borrow() as conn:
             is_pooled = conn.prepare_threshold is None  # a rebuild needs settings for its session
             if is_pooled or conn.info.server_version < FIRST_VERSION_WITH_MAINTAIN:

@@ -33,6 +33,7 @@ from fencepost.store.sending.settlements import (
 )
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import LeaseRegistry
+from fencepost.worker.jobs import describe_error
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE_REASON
 from fencepost.worker.releases import ReleaseReasonRecorder
@@ -106,6 +107,8 @@ class OutcomeWriter:
         self._deferred: dict[Lease, OutcomeAwaitingWriteRetry] = {}
         self._release_recorder = ReleaseReasonRecorder(clock)
         self._subscriptions_to_pause: set[UUID] = set()
+        self._progress_at = 0.0
+        self._last_error: str | None = None
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
@@ -124,11 +127,17 @@ class OutcomeWriter:
         """
         if not self._batch:
             timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else EMPTY_QUEUE_TIMEOUT_SECONDS
-            self._batch = self._collect_batch(timeout)
+            batch = self._collect_batch(timeout)
+            if not self._deferred:
+                self._note_progress()
+            self._batch = batch
             self._on_taken()
         if self._batch:
             try:
                 self._write_outcome_batch(self._batch)
+            except Exception as error:
+                self._last_error = describe_error(error)
+                raise
             finally:
                 self.is_well = not self._batch
         if self._deferred:
@@ -143,6 +152,16 @@ class OutcomeWriter:
                     conn, self._subscriptions_to_pause, worker_id=self._worker_id
                 )
         return 0
+
+    def explain_delay(self, seconds: float) -> str | None:
+        """Return why outcomes wait and none has been written for this long, if that is so."""
+        if not (self._batch or self._deferred) or self._clock() - self._progress_at < seconds:
+            return None
+        return self._last_error or "a lock or a slow statement holds them up"
+
+    def _note_progress(self) -> None:
+        self._progress_at = self._clock()
+        self._last_error = None
 
     def _collect_batch(self, timeout: float) -> list[LeaseOutcome]:
         """Return one round of outcomes, or several under load."""
@@ -174,6 +193,8 @@ class OutcomeWriter:
             written = (
                 self._defer_unwritten_outcomes(batch, waits) if waits or self._deferred else batch
             )
+            if written:
+                self._note_progress()
             subscription_ids = self._in_flight.remove_leases(outcome.lease for outcome in written)
             self._on_settled(
                 any(each.delay is not None and not _has_long_delay(each) for each in written)
@@ -218,6 +239,8 @@ class OutcomeWriter:
             refused = [
                 refusal for refusal in refused if is_transient_error(refusal[1])
             ] + still_refused
+        if refused:
+            self._last_error = describe_error(refused[0][1])
         waits = {
             item.lease: self._retry_seconds_after_error(item.lease, error)
             for item, error in refused

@@ -20,15 +20,18 @@ from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import EvaluationScheduler
+from fencepost.models import CANNOT_RECORD_OUTCOMES
 from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.connection_budget import read_connection_limit
 from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import SystemdNotifier
 from fencepost.worker import metrics, schedule
+from fencepost.worker.budget import divide_budget
 from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
@@ -72,16 +75,6 @@ OUTCOME_WRITE_GRACE_SECONDS = 10.0
 
 _STATUS_LINE_REFRESH_SECONDS: Final = 1.0
 
-MAX_CONNECTIONS: Final = {
-    "claim": 2,
-    "fanout": 1,
-    "settle": 1,
-    "heartbeat": 1,
-    "upkeep": 3,  # heavy jobs and alerts can take long, which leaves one for the rest
-    "relay": 3,
-}
-"""The connections for each purpose. A twelfth is opened briefly, to load keys or to sign off."""
-
 # Prefer Linux's CLOCK_BOOTTIME: it keeps counting while the machine is suspended, as leases do.
 _MONOTONIC_CLOCK_ID: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -108,10 +101,9 @@ class Worker:
         ]
         self._lease = timedelta(seconds=settings.lease_seconds)
         self._rng = random.SystemRandom()
-        self._connections: list[ReconnectingDbConnection] = []
-        self._claim_db = self._make_step_connection("claim", prefers_indexes=True, sends=True)
+        self._connections: dict[str, ReconnectingDbConnection] = {}
+        self._send_db = self._make_step_connection("send", prefers_indexes=True, sends=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
-        self._outcome_db = self._make_step_connection("settle", prefers_indexes=True)
         self._idle_detector = IdleDetector(
             self._upkeep_db, while_quiet=self._close_idle_db_connections, clock=monotonic_seconds
         )
@@ -130,7 +122,7 @@ class Worker:
         self._attempt_log = AttemptLogBuffer()
         self._lanes = EvaluationScheduler()
         self._outcome_writer = OutcomeWriter(
-            self._outcome_db,
+            self._send_db,
             worker_id=self.worker_id,
             in_flight=self.in_flight,
             throughput=self._throughput,
@@ -153,7 +145,7 @@ class Worker:
         )
         throttle = ReplayThrottle(monotonic_seconds)
         self._claim_step = ClaimStep(
-            self._claim_db,
+            self._send_db,
             worker_id=self.worker_id,
             lease=self._lease,
             in_flight=self.in_flight,
@@ -335,7 +327,7 @@ class Worker:
         )
         self._lane_loops: dict[bool, StepLoopThread] = {}
         for name, is_slow in (("quick_lane", False), ("slow_lane", True)):
-            step = partial(expressions.evaluate_next_batch, self._claim_db, is_slow=is_slow)
+            step = partial(expressions.evaluate_next_batch, self._send_db, is_slow=is_slow)
             self._lane_loops[is_slow] = self._make_step_thread(name, step)
         return expressions
 
@@ -352,7 +344,7 @@ class Worker:
         )
         listener = NotifyListener(
             db,
-            self._claim_db,
+            self._send_db,
             on_notify=idle_wait.record_notification,
             clock=monotonic_seconds,
             is_stopping=self._is_stopping.is_set,
@@ -402,7 +394,7 @@ class Worker:
             self._lanes.close()
             self._payload_checks.close()
             self._rebuilds.close()
-            for db in self._connections:
+            for db in self._connections.values():
                 db.close()
             at_exit.close()
 
@@ -441,6 +433,9 @@ class Worker:
             try:
                 with self._upkeep_db.borrow() as conn:
                     check_schema_compatible(conn)
+                    self._apply_budget(
+                        self._settings.connection_limit or read_connection_limit(conn)
+                    )
                     # A read-only standby cannot record this worker's environment. The first
                     # heartbeat after the standby's promotion records it instead.
                     with suppress(ReadOnlySqlTransaction):
@@ -459,6 +454,15 @@ class Worker:
             else:
                 return True
         return False
+
+    def _apply_budget(self, limit: int) -> None:
+        budget = divide_budget(limit)
+        log.info("worker.budget connections=%d limit=%d", budget.total(), limit)
+        for name, db in self._connections.items():
+            db.limit_to(max(1, budget[name]))
+        if not budget["relay"]:
+            self._sources.relay_through(self._send_db)
+        self._rebuilds.has_connection = bool(budget["rebuild"])
 
     def _drain_for_shutdown(self) -> int:
         """Stop claiming, release unsent deliveries and wait for open requests."""
@@ -498,7 +502,7 @@ class Worker:
             log.error("worker.left_work worker=%s", self.worker_id)
             return 1
         try:
-            with self._make_step_connection("stop").borrow() as conn:
+            with self._upkeep_db.borrow() as conn:
                 record_heartbeat(conn, self._build_heartbeat_report())
         except DatabaseUnavailableError:  # harmless: every outcome is already written
             log.warning("database.away loop=stop")
@@ -529,10 +533,10 @@ class Worker:
             statement_limit=statement_limit,
             prefers_indexes=prefers_indexes,
             patience=patience,
-            max_connections=MAX_CONNECTIONS.get(name, 1),
+            max_connections=1,
             on_connect=self._fetch_holds if sends else None,
         )
-        self._connections.append(db)
+        self._connections[name] = db
         return db
 
     def _fetch_holds(self, conn: Connection[Any]) -> None:
@@ -541,10 +545,8 @@ class Worker:
             fetch_holds(conn, url=self._settings.database_url or "", schema=self._settings.schema)
 
     def _close_idle_db_connections(self) -> None:
-        # Keep no idle connection for writing outcomes: an outcome is written after its request, so
-        # reconnecting delays no request.
-        self._outcome_db.close()
-        self._claim_db.close(keep=1)
+        # Keep one of each, since the database may have no more to give when work arrives.
+        self._send_db.close(keep=1)
         self._upkeep_db.close(keep=1)
 
     def _build_heartbeat_report(self) -> HeartbeatReport:
@@ -569,7 +571,9 @@ class Worker:
 
     def _describe_trouble(self) -> str | None:
         key_errors = (ring.kms_load_error for ring in self._keyrings)
-        return self._jobs.wrong_environment or next(filter(None, key_errors), None)
+        why = self._outcome_writer.explain_delay(OUTCOME_WRITE_GRACE_SECONDS)
+        unrecorded = why and f"{CANNOT_RECORD_OUTCOMES}: {why}"
+        return self._jobs.wrong_environment or unrecorded or next(filter(None, key_errors), None)
 
     def _status_line(self) -> str:
         """Return the line of ``systemctl status``, with the first reason for waiting."""

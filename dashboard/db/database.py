@@ -21,12 +21,12 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 
 from fencepost.connections import as_wrong_node_error
+from fencepost.dashboard.db.budget import BudgetedPool, PoolOpener
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
     ConnectionFactory,
     DatabaseOutageError,
     FleetConnectionPools,
-    PoolWithPublishReserve,
     current_fleet,
     current_node,
     refresh_fleet,
@@ -106,11 +106,11 @@ def init_app(app: Flask, settings: Settings) -> None:
         raise DatabaseUnavailableError("There is no database yet; `fencepost up` starts one.")
     app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg://"
     app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool_options(
-        partial(open_autocommit_connection, settings.database_url, settings)
+        partial(open_autocommit_connection, settings.database_url, settings), settings
     )
     if settings.replica_url is not None:
         replica_pool = _pool_options(
-            partial(open_autocommit_connection, settings.replica_url, settings)
+            partial(open_autocommit_connection, settings.replica_url, settings), settings
         )
         app.config["SQLALCHEMY_BINDS"] = {
             REPLICA_BIND_NAME: {"url": "postgresql+psycopg://"} | replica_pool
@@ -126,7 +126,7 @@ def init_app(app: Flask, settings: Settings) -> None:
             )
 
     def new_engine(open_: ConnectionFactory) -> Engine:
-        engine = create_engine("postgresql+psycopg://", **_pool_options(open_))
+        engine = create_engine("postgresql+psycopg://", **_pool_options(open_, settings))
         event.listen(engine, "begin", confine_to_request_tenant)
         return engine
 
@@ -169,21 +169,13 @@ def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
     )
 
 
-def _pool_options(open_: ConnectionFactory) -> dict[str, Any]:
-    def open_connection() -> Connection[Any]:
-        conn = open_()
-        conn.autocommit = False
-        # Never prepare statements: a generic plan touches every partition of the trail, which takes
-        # 80 ms for a year of data. A custom plan touches only the relevant partitions.
-        conn.prepare_threshold = None
-        return conn
-
+def _pool_options(open_: ConnectionFactory, settings: Settings) -> dict[str, Any]:
     return {
-        "creator": open_connection,
-        "poolclass": PoolWithPublishReserve,
+        "creator": PoolOpener(open_, settings.connection_limit),
+        "poolclass": BudgetedPool,
         "pool_size": POOL_SIZE,
         "max_overflow": 0,
-        "pool_timeout": 5,
+        "pool_timeout": 10,
         "pool_pre_ping": True,  # replace dead connections, so a database restart fails no request
         "pool_recycle": 1800,
     }

@@ -18,6 +18,7 @@ from uuid import UUID
 
 from flask import Response, request
 
+from fencepost.dashboard.db.budget import pool_of
 from fencepost.dashboard.db.database import (
     TENANT_NODES_ENVIRON_KEY,
     OwnerUnreachableError,
@@ -38,7 +39,7 @@ from fencepost.dashboard.db.pools import (
     current_fleet,
     current_node,
 )
-from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError, SchemaError
+from fencepost.errors import NodeUnreachableError, SchemaError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.store.deadlines import run_in_thread
@@ -131,16 +132,15 @@ def _take_node_pool_slot(node: Node) -> None:
     have to wait for those requests.
     """
     release_node_pool_slot()
-    slots = connection_pools().pool_for_node(node).seats
-    if not slots.acquire(timeout=_POOL_SLOT_TIMEOUT_SECONDS):
-        raise DatabaseUnavailableError("Timed out waiting for a database connection.")
+    slots = pool_of(connection_pools().pool_for_node(node).engine).seats
+    slots.take(_POOL_SLOT_TIMEOUT_SECONDS)
     request.environ[_NODE_POOL_SLOT_ENVIRON_KEY] = slots
 
 
 def release_node_pool_slot(_error: BaseException | None = None) -> None:
     """Release the slot that this request took on a node through ``pin_request_to_node``."""
     if slots := request.environ.pop(_NODE_POOL_SLOT_ENVIRON_KEY, None):
-        slots.release()
+        slots.give_back()
 
 
 def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:

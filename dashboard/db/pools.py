@@ -19,30 +19,24 @@ from flask_sqlalchemy.session import Session
 from psycopg import Connection
 from sqlalchemy import Engine, event
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.exc import TimeoutError as PoolExhaustedError
-from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool
-from sqlalchemy.util.queue import Empty
+from sqlalchemy.pool import ConnectionPoolEntry
 
+from fencepost.dashboard.db.budget import BudgetedPool, pool_of
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.connections import translate_database_errors
 from fencepost.store.deadlines import abort_connection, deadline
 from fencepost.store.fleet import Fleet, Node, read_fleet
 
 log = logging.getLogger(__name__)
-# Log only the pool's warnings and errors, as SQLAlchemy does for its own pool classes.
-log.getChild("PoolWithPublishReserve").setLevel(logging.WARNING)
 
 # The request's node is kept in the WSGI environment, which lasts through a streamed response.
 NODE_ENVIRON_KEY: Final = "fencepost.node"
 FLEET_ENVIRON_KEY: Final = "fencepost.fleet"
-IS_PAGE_REQUEST_ENVIRON_KEY: Final = "fencepost.is_page"
 DATABASE_ERRORS: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
 HEALTH_CHECK_TIMEOUT_SECONDS: Final = 4.0
 """A node that does not respond to a health check for this long counts as away (unreachable)."""
 _HEALTH_CHECK_INTERVAL_SECONDS: Final = 0.5
 _FLEET_RECHECK_SECONDS: Final = 5.0  # how often to check whether a single database joined a fleet
-# A pool shrinks to one idle connection after this long in which no two were in use at once.
-_SHRINK_IDLE_POOL_AFTER_SECONDS: Final = 10.0
 _MAX_CACHED_TENANT_NODES: Final = 100_000
 
 ConnectionFactory = Callable[[], Connection[Any]]
@@ -67,48 +61,6 @@ CURRENT_NODE_SWITCH: Final[ContextVar[TemporaryNodeSwitch | None]] = ContextVar(
 )
 
 
-class PoolWithPublishReserve(QueuePool):
-    """A pool that reserves a quarter of its connections for publishing and health probes."""
-
-    def __init__(self, creator: Any, pool_size: int = 5, **options: Any) -> None:  # noqa: ANN401
-        super().__init__(creator, pool_size, **options)
-        self._page_slots: Final = threading.Semaphore(pool_size - pool_size // 4)
-        self._last_concurrent_use_at = -math.inf
-
-    def close_spare_connections(self) -> None:
-        """Close all idle connections but one, unless several were in use a moment ago."""
-        with suppress(Empty):
-            while (
-                self.checkedin() > 1
-                and time.monotonic() - self._last_concurrent_use_at
-                > _SHRINK_IDLE_POOL_AFTER_SECONDS
-            ):
-                self._pool.get(block=False).close()
-                self._dec_overflow()
-
-    def connect(self) -> PoolProxiedConnection:
-        """Return a connection. A page request waits while pages hold three quarters of the pool."""
-        if self.checkedout():
-            self._last_concurrent_use_at = time.monotonic()
-        if not (has_request_context() and IS_PAGE_REQUEST_ENVIRON_KEY in request.environ):
-            return super().connect()
-        if not self._page_slots.acquire(timeout=self.timeout()):
-            raise PoolExhaustedError
-        try:
-            conn = super().connect()
-        except BaseException:
-            self._page_slots.release()
-            raise
-        cast("dict[str, object]", conn.record_info)[IS_PAGE_REQUEST_ENVIRON_KEY] = self._page_slots
-        return conn
-
-
-@event.listens_for(PoolWithPublishReserve, "checkin")  # codespell:ignore
-def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
-    if page_slots := (entry.record_info or {}).pop(IS_PAGE_REQUEST_ENVIRON_KEY, None):
-        page_slots.release()
-
-
 class NodeConnectionPool:
     """A node's connection pool, and a background thread that checks the node's health.
 
@@ -120,7 +72,6 @@ class NodeConnectionPool:
         self.node: Final = node
         self.url = urls[-1]
         self.engine: Final = pools.new_engine(self.connect)
-        self.seats: Final = threading.Semaphore(cast("QueuePool", self.engine.pool).size() // 2)
         self.is_away = False
         self._pools: Final = pools
         self._urls: Final = urls
@@ -311,6 +262,11 @@ class FleetConnectionPools:
             return self._entry_engine
         return self.pool_for_node(node).engine
 
+    @property
+    def first_pool(self) -> BudgetedPool:
+        """The pool of the single database, or of the node that requests reach first."""
+        return pool_of(self.engine_for_node(self.first_reachable_node()))
+
     @contextmanager
     def borrow_connection(self, node: Node | None) -> Iterator[Connection[Any]]:
         """Yield a pooled connection that is not bound to a tenant, and roll back afterwards."""
@@ -355,7 +311,7 @@ class FleetConnectionPools:
         while not self._is_closed:
             threading.Event().wait(1)
             for engine in (self._entry_engine, *(pool.engine for pool in self._pools.values())):
-                cast("PoolWithPublishReserve", engine.pool).close_spare_connections()
+                pool_of(engine).close_spare_connections()
 
     def dispose(self) -> None:
         """Stop checking on the nodes, and close their connections."""

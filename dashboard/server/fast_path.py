@@ -47,6 +47,7 @@ from fencepost.dashboard.api.events import (
 )
 from fencepost.dashboard.api.requests import check_query_parameters
 from fencepost.dashboard.auth import Actor
+from fencepost.dashboard.db.budget import pool_of
 from fencepost.dashboard.db.pools import FleetConnectionPools
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
@@ -329,7 +330,7 @@ class PublishFastPath:
         return True
 
     def _commit_queue_for(self, call: HttpPublishRequest) -> _CommitQueue | None:
-        """Return the queue for the event's database, or None if its node is unknown or down."""
+        """Return the queue for the event's database, or None if it cannot have one now."""
         if self._fleet is not self._pools.known:
             self._fleet = self._pools.known
             while self._queues:
@@ -342,6 +343,8 @@ class PublishFastPath:
             if node is None or self._pools.is_node_unreachable(node):
                 return None
         if (queue := self._queues.get(node)) is None:
+            if not pool_of(self._pools.engine_for_node(node)).has_group_commits:
+                return None
             queue = self._queues[node] = _CommitQueue()
             threading.Thread(
                 target=self._run_commit_loop, args=(queue, node), name="publish", daemon=True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import threading
 import time
 from collections import deque
@@ -66,9 +67,12 @@ class TenantQuotas:
         self._states_by_tenant: Final[dict[str, _TenantQuotaUsage]] = {}
 
     @contextmanager
-    def hold_slot(self, tenant: str) -> Iterator[None]:
-        """Run a block once the tenant has a free slot, or raise QuotaExceededError."""
-        if (share := self._wait_for_slot(tenant)) is None:
+    def hold_slot(self, tenant: str, *, at_most: int = sys.maxsize) -> Iterator[None]:
+        """Run a block once the tenant has a free slot, or raise QuotaExceededError.
+
+        ``at_most`` lowers the limit on its running requests.
+        """
+        if (share := self._wait_for_slot(tenant, min(at_most, self.limits.running))) is None:
             self._sleep_before_429()
             raise QuotaExceededError
         began = time.monotonic()
@@ -85,7 +89,7 @@ class TenantQuotas:
         share = self._states_by_tenant.get(tenant)
         return share.running_and_waiting_count if share else 0
 
-    def _wait_for_slot(self, tenant: str) -> _TenantQuotaUsage | None:
+    def _wait_for_slot(self, tenant: str, running: int) -> _TenantQuotaUsage | None:
         ticket = object()
         with self._lock:
             share = self._states_by_tenant.setdefault(
@@ -95,17 +99,19 @@ class TenantQuotas:
                 return None
             share.waiting.append(ticket)
             try:
-                self._wait_until_next_in_line(share, ticket)
+                self._wait_until_next_in_line(share, ticket, running)
                 share.running += 1
             finally:
                 share.waiting.remove(ticket)
                 self._notify_and_forget_idle_tenant(tenant, share)
         return share
 
-    def _wait_until_next_in_line(self, share: _TenantQuotaUsage, ticket: object) -> None:
+    def _wait_until_next_in_line(
+        self, share: _TenantQuotaUsage, ticket: object, running: int
+    ) -> None:
         until = time.monotonic() + self.limits.wait_seconds
         while (now := time.monotonic()) < until:
-            is_next = share.waiting[0] is ticket and share.running < self.limits.running
+            is_next = share.waiting[0] is ticket and share.running < running
             if is_next and now >= share.rests_until:
                 return
             wake_at = min(share.rests_until, until) if is_next else until

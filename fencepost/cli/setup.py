@@ -14,13 +14,13 @@ from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import SettingsError
-from fencepost.local import units
+from fencepost.local import readiness
 from fencepost.local.services import dashboard_url_from_bind
 from fencepost.operations import first_access, setup
 from fencepost.operations.checks.installation import run_all_checks
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings, host
-from fencepost.settings.values import parse_database_url
+from fencepost.settings.database_url import parse_database_url
 from fencepost.store.connections import read_single_login
 
 
@@ -63,7 +63,7 @@ def setup_command(
     """Install and start Fencepost on this machine, under systemd.
 
     Writes the settings and keys to /etc/fencepost, installs the units, migrates the database,
-    creates a login for the services if it may, starts two workers and the dashboard, and runs
+    creates a login for the services if it may, starts the workers and the dashboard, and runs
     doctor. Afterwards, commands that you run with sudo use this installation.
 
     Run it again after an interruption, an upgrade or a change of the settings. It replaces no key
@@ -71,7 +71,7 @@ def setup_command(
     """
     if not os.access(host.ROOT / "etc", os.W_OK):
         raise SettingsError("this needs root: run it with sudo")
-    units.require_usable(host.ROOT)
+    readiness.require_usable(host.ROOT)
     _take_variables_of_services()
     choices = setup.Choices(
         owner_url=_find_owner_url(database_url_file),
@@ -95,7 +95,7 @@ def setup_command(
         except OSError as error:
             raise SettingsError(f"{error.filename}: {error.strerror}") from error
     is_well = _run_doctor()
-    _print_next_steps(setup.load_settings(as_owner=False))
+    _print_next_steps(setup.load_settings(as_owner=False), is_running=bool(steps[-1].by_hand))
     ctx.exit(0 if is_well else EXIT_CODE_FAILURE)
 
 
@@ -108,18 +108,22 @@ def _take_variables_of_services() -> None:
 
 
 def _find_owner_url(file: TextIO | None) -> str:
-    stored = host.read_file("owner-url")
-    url = file.read().strip() if file else stored
+    stored = _parse_url(host.read_file("owner-url"))
+    url = _parse_url(file.read()) if file else stored
     if stored and url != stored:
         path = host.path_of("owner-url")
         raise SettingsError(f"{path} has another URL; if it should not, edit that file")
-    if not url:
-        if file or not sys.stdin.isatty():
-            raise click.UsageError("give the database's URL with --database-url-file")
+    if not url and not file and sys.stdin.isatty():
         click.echo("The database's URL looks like postgresql://owner:password@host/database.")
-        url = click.prompt("URL of its owner (not shown)", hide_input=True).strip()
+        url = _parse_url(click.prompt("URL of its owner (not shown)", hide_input=True))
+    if not url:
+        raise click.UsageError("give the database's URL with --database-url-file")
+    return url
+
+
+def _parse_url(text: str) -> str:
     try:
-        return parse_database_url(url)
+        return text.strip() and parse_database_url(text.strip())
     except ValueError as error:
         raise SettingsError(f"the database's URL {error}") from None
 
@@ -143,7 +147,7 @@ def _run_doctor() -> bool:
     return all(each.level != "problem" for each in findings)
 
 
-def _print_next_steps(settings: Settings) -> None:
+def _print_next_steps(settings: Settings, *, is_running: bool) -> None:
     url = settings.dashboard_url or dashboard_url_from_bind(settings)
     with open_cli_connection(settings, "dashboard") as conn:
         login = read_single_login(conn, settings.schema)
@@ -155,13 +159,14 @@ def _print_next_steps(settings: Settings) -> None:
         if is_first_login and sys.stdout.isatty():
             how = f"{url}/login/{first_access.issue_admin_link(db)}"
     rights = f"the login {login}" if login else "a right: GRANT fencepost_producer TO its_login"
-    keys, endpoint_keys = map(host.path_of, setup.KEY_FILES)
+    keys = host.path_of("keys")
+    state = "running" if is_running else "installed, but all of its services are disabled"
     click.echo(
-        f"\nFencepost is running. To publish, your application needs:\n"
+        f"\nFencepost is {state}. To publish, your application needs:\n"
         f"  {rights}\n"
         f"  FENCEPOST_SCHEMA={settings.schema}\n"
         f"  FENCEPOST_KEYS, from {keys}, if it publishes from Python\n"
-        f"\nBack up  {keys} and {endpoint_keys}, apart from the database\n"
+        f"\nBack up  {host.path_of()}, with its keys and settings, apart from the database\n"
         f"Watch    {url}/statusz, with an uptime checker\n"
         f"Log in   {how}"
     )

@@ -35,6 +35,7 @@ def find_stoppage(
     # Deliveries are also late behind a slow receiver, but then workers are sending.
     is_idle = not any(each.leases or each.attempts_per_minute for each in workers)
     is_claim_stuck = is_idle and any(each.code == "busy" for each in lasting)
+    are_outcomes_stuck = any(each.cannot_record_outcomes for each in status.workers)
     event = status.oldest_event
     is_fan_out_stuck = event is not None and now - event.created_at >= _BURST_TIME
     applies: dict[Stoppage, bool] = {
@@ -45,7 +46,7 @@ def find_stoppage(
         "source": any(_has_stopped(each, now) for each in status.sources),
         # A missing worker is judged by its heartbeat, since a backlog is older than a deploy.
         "blocked": any(each.is_our_blocker and each.code != "no_worker" for each in lasting),
-        "stuck": is_claim_stuck or is_fan_out_stuck,
+        "stuck": is_claim_stuck or is_fan_out_stuck or are_outcomes_stuck,
     }
     return next((stoppage for stoppage, is_so in applies.items() if is_so), None)
 

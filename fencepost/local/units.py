@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import subprocess
-import sys
 import sysconfig
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -13,9 +12,6 @@ from typing import Final
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.resources import resource_path
 
-_DEFAULT_SERVICES: Final = ("fencepost-worker@1", "fencepost-worker@2", "fencepost-dashboard")
-_HIDDEN_FROM_SERVICES: Final = ("home", "root", "run/user", "tmp", "var/tmp")
-"""The folders that ``ProtectHome`` and ``PrivateTmp`` hide."""
 _COMMAND_TIMEOUT_SECONDS: Final = 180
 
 
@@ -51,28 +47,27 @@ def _escape_path(path: Path) -> str:
     return f'"{text}"' if " " in text else text
 
 
-def require_usable(root: Path) -> None:
-    """Raise SettingsError unless systemd runs here, and its services could run this program."""
-    if not (root / "run/systemd/system").is_dir():
-        raise SettingsError(
-            "systemd does not run this machine; see docs/guides/containers.md or platforms.md"
-        )
-    for path in (program_path(), Path(sys.executable), Path(__file__)):
-        if any(path.resolve().is_relative_to(root / each) for each in _HIDDEN_FROM_SERVICES):
-            raise SettingsError(
-                f"the services cannot read {path.resolve()}; install Fencepost with the system's"
-                " Python into /opt/fencepost, as in docs/guides/production.md"
-            )
+def are_installed(root: Path) -> bool:
+    """Return whether the units have been written."""
+    return (root / "etc/systemd/system/fencepost-worker@.service").exists()
 
 
-def list_services(root: Path) -> list[str]:
-    """Return the services that are enabled, or else two workers and the dashboard."""
-    enabled = [
+def list_enabled_services(root: Path) -> list[str]:
+    """Return the services that start with the machine."""
+    return [
         each.stem
         for name in ("worker@*", "dashboard")
         for each in sorted(root.glob(f"etc/systemd/system/*.wants/fencepost-{name}.service"))
     ]
-    return enabled or [*_DEFAULT_SERVICES]
+
+
+def list_first_services(root: Path, *, workers: int) -> list[str]:
+    """Return the services of a new machine, but for those that an administrator has masked."""
+    folder = root / "etc/systemd/system"
+    masked = {each.stem for each in folder.glob("fencepost-*") if each.is_char_device()}
+    numbers = () if "fencepost-worker@" in masked else range(1, workers + 1)
+    names = (*(f"fencepost-worker@{number}" for number in numbers), "fencepost-dashboard")
+    return [name for name in names if name not in masked]
 
 
 def run(command: Sequence[str]) -> None:

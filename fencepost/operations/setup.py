@@ -11,25 +11,34 @@ import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 from psycopg import Connection
 from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.errors import ConflictError, DatabaseUnavailableError, SettingsError
-from fencepost.local import units
+from fencepost.local import readiness, units
 from fencepost.operations import release
 from fencepost.operations.connections import open_cli_connection
 from fencepost.operations.migrations import migrate_and_store_settings
-from fencepost.settings import Settings, host
+from fencepost.settings import SETTING_DEFINITIONS, Settings, host
+from fencepost.settings.database_url import parse_database_url
 from fencepost.settings.secrets import read_or_create_secret
 from fencepost.settings.table import read_config_file
+from fencepost.store import connection_budget
 from fencepost.store.connections import connect_without_role, translate_database_errors
 from fencepost.store.installation import setup as store
 
 KEY_FILES: Final = ("keys", "endpoint-keys")
+_SECRETS_TO_MAKE: Final = (*KEY_FILES, "secret-key")
+_REQUIRED_SETTINGS: Final = ("keys", "endpoint_keys", "secret_key")
+_PUBLIC_FILES: Final = ("sslrootcert", "sslcert", "sslcrl")
+_NOT_STARTED_YET: Final = ".not-started"
+"""This file tells an unfinished setup from one whose services were all disabled afterwards."""
 _NEW_SCHEMA: Final = "webhooks"
 _CONNECT_SECONDS: Final = 30
 
@@ -68,19 +77,29 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
         lacking = [name for name in KEY_FILES if not host.has_file(name)]
         if lacking and is_installed and store.has_keys_in_use(conn, schema):
             raise ConflictError(_explain_missing_keys(schema, lacking))
+        is_joining = is_installed and not (host.has_file("database-url") and _has_configuration())
+        wanted = _choose_settings(choices, configured, schema, is_installed=is_installed)
+        if is_joining:
+            stored = store.read_stored_settings(conn, schema).items()
+            defaults = {(each.name, each.default) for each in SETTING_DEFINITIONS}
+            wanted |= dict(sorted(stored - defaults))
+        new = {name: text for name, text in wanted.items() if text and name not in configured}
+        settings = _check_settings(new, choices.owner_url, say)
+        if is_joining and not host.path_of(_NOT_STARTED_YET).exists():
+            say(_advise_on_joining())
+        limit = settings.connection_limit or connection_budget.read_connection_limit(conn)
         return [
-            *_file_steps(choices, configured, schema, is_installed=is_installed),
+            *_file_steps(choices, new),
             *_unit_steps(),
             _migration_step(choices, say),
             *_login_steps(conn, choices.owner_url),
-            _start_step(),
+            _start_step(_choose_services(limit, settings)),
         ]
 
 
 def load_settings(*, as_owner: bool) -> Settings:
     """Return the settings that the services have."""
-    require = ("keys", "endpoint_keys", "secret_key")
-    return Settings.load(host.read_variables(as_owner=as_owner), require=require)
+    return Settings.load(host.read_variables(as_owner=as_owner), require=_REQUIRED_SETTINGS)
 
 
 def _connect(url: str) -> Connection[Any]:
@@ -121,24 +140,23 @@ def _refuse_change(name: str, configured: str | None, given: str | None) -> None
 
 
 def _explain_missing_keys(schema: str, lacking: Sequence[str]) -> str:
-    copies = " and ".join(
-        f"FENCEPOST_{name.upper().replace('-', '_')} to {host.path_of(name)}" for name in lacking
-    )
+    copies = " and ".join(f"{_setting_of(name)} to {host.path_of(name)}" for name in lacking)
     return (
         f"The schema {schema} has data or workers with keys that this machine lacks, so nothing was"
-        f" changed. From the workers or from your backup, copy {copies}, with mode 600. Then run"
+        f" changed. From the workers or from your backup, copy {copies}, with mode 600. If another"
+        f" machine has {host.path_of()}, copy all of it instead, with its settings. Then run"
         " this again. A copy of a database that needs none of its data can have new keys there:"
         " openssl rand -hex 32"
     )
 
 
-def _file_steps(
+def _has_configuration() -> bool:
+    return host.path_of("fencepost.conf").exists()
+
+
+def _choose_settings(
     choices: Choices, configured: dict[str, str], schema: str, *, is_installed: bool
-) -> Iterator[Step]:
-    folder = host.path_of()
-    if not folder.is_dir():
-        create = partial(folder.mkdir, mode=0o755, parents=True)
-        yield Step(f"Create {folder}", [f"install -d -m 755 {folder}"], create)
+) -> dict[str, str | None]:
     wanted = {"FENCEPOST_SCHEMA": schema, "FENCEPOST_ENVIRONMENT": choices.environment}
     environment = configured.get("FENCEPOST_ENVIRONMENT")
     _refuse_change("FENCEPOST_ENVIRONMENT", environment, choices.environment)
@@ -147,17 +165,65 @@ def _file_steps(
         if not (environment or choices.environment):
             wanted["FENCEPOST_ENVIRONMENT"] = choices.ask_environment(is_installed)
         wanted["FENCEPOST_RETRY_STATUSES"] = ",".join(map(str, ENDPOINT_STATUSES))
-    new = {name: text for name, text in wanted.items() if text and name not in configured}
-    Settings.load(new)
-    if lines := [f"{name}={shlex.quote(text)}" for name, text in new.items()]:
+    return wanted
+
+
+def _check_settings(new: dict[str, str], owner_url: str, say: Callable[[str], object]) -> Settings:
+    """Return the settings that the services will have, or raise if they could not load them."""
+    variables = host.read_variables(as_owner=False) | new
+    if not _has_configuration():
+        del variables["FENCEPOST_CONFIG"]
+    to_write = {_setting_of(name): token_hex(32) for name in _SECRETS_TO_MAKE}
+    for name, text in (to_write | {"FENCEPOST_DATABASE_URL": owner_url}).items():
+        if f"{name}_FILE" not in variables:
+            variables.setdefault(name, text)
+    settings = Settings.load(variables, require=_REQUIRED_SETTINGS)
+    options = conninfo_to_dict(settings.database_url or "")
+    certificates = [Path(str(options[name])) for name in _PUBLIC_FILES if name in options]
+    readiness.require_readable(host.ROOT, [host.path_of("fencepost.conf"), *certificates])
+    for warning in (*settings.warnings, *map("; ".join, host.find_environment_faults())):
+        say(f"Warning: {warning}")
+    return settings
+
+
+def _setting_of(file: str) -> str:
+    return f"FENCEPOST_{file.upper().replace('-', '_')}"
+
+
+def _advise_on_joining() -> str:
+    return (
+        "Note: this database has Fencepost already, and the settings that it stores are kept. It"
+        f" stores few. If another machine serves it, copy from {host.path_of()} there:"
+        " fencepost.conf, environment, secret-key, and any file that those name. With another"
+        " secret-key, a login on one machine's dashboard fails on the other's."
+    )
+
+
+def _file_steps(choices: Choices, new: dict[str, str]) -> Iterator[Step]:
+    folder = host.path_of()
+    if not folder.is_dir():
+        create = partial(folder.mkdir, mode=0o755, parents=True)
+        yield Step(f"Create {folder}", [f"install -d -m 755 {folder}"], create)
+    if lines := [f"{name}={_quote_setting(text)}" for name, text in new.items()]:
         path = host.path_of("fencepost.conf")
-        by_hand = [f"echo {shlex.quote(line)} >> {path}" for line in lines]
+        by_hand = [f"printf '%s\\n' {shlex.quote(line)} >> {path}" for line in lines]
+        if not path.exists():
+            by_hand.insert(0, f"install -m 644 /dev/null {path}")
         yield Step(f"Add {', '.join(new)} to {path}", by_hand, partial(_add_settings, lines))
-    for name in (*KEY_FILES, "secret-key"):
+    if not (path := host.path_of("environment")).exists():
+        yield Step(
+            f"Create {path}", [f"install -m 600 /dev/null {path}"], partial(path.touch, 0o600)
+        )
+    for name in _SECRETS_TO_MAKE:
         if not host.has_file(name):
             yield _secret_step(name, partial(token_hex, 32), "openssl rand -hex 32")
     if not host.has_file("owner-url"):
         yield _secret_step("owner-url", lambda: choices.owner_url, "echo 'THE_URL'")
+
+
+def _quote_setting(text: str) -> str:
+    """Quote a value for the settings' file, which does not join quoted parts as a shell does."""
+    return f'"{text}"' if "'" in text else shlex.quote(text)
 
 
 def _add_settings(lines: Sequence[str]) -> None:
@@ -201,8 +267,9 @@ def _migration_step(choices: Choices, say: Callable[[str], object]) -> Step:
 
 def _login_steps(conn: Connection[Any], owner_url: str) -> Iterator[Step]:
     url = host.read_file("database-url")
+    suffix = store.read_poolers_suffix(conn)
     if not url and store.may_create_login(conn):
-        name = store.find_free_login_name(conn)
+        name = quote(store.find_free_login_name(conn) + suffix)
         url = _with_login(owner_url, name, token_hex(24))
         shown = _with_login(owner_url, name, "A_NEW_PASSWORD")
         shown = re.sub(r"(?<=sslpassword=)[^&]*", "ITS_PASSWORD", shown)
@@ -210,8 +277,9 @@ def _login_steps(conn: Connection[Any], owner_url: str) -> Iterator[Step]:
     elif not url:
         url = owner_url
         yield _secret_step("database-url", lambda: url, f"cat {host.path_of('owner-url')}")
+    url = parse_database_url(url)
     options = conninfo_to_dict(url)
-    name, password = str(options.get("user")), options.get("password")
+    name, password = str(options.get("user")).removesuffix(suffix), options.get("password")
     if password and name not in store.list_roles(conn) and not _can_connect(url):
         statement = store.create_login_statement(name, "A_NEW_PASSWORD").as_string(conn)
         by_hand = [f'psql "$(cat {host.path_of("owner-url")})" -c {shlex.quote(statement)}']
@@ -254,6 +322,8 @@ def _unit_steps() -> Iterator[Step]:
     commands = (["systemd-sysusers"], ["systemctl", "daemon-reload"])
 
     def install() -> None:
+        if _is_new_machine():
+            host.path_of(_NOT_STARTED_YET).touch()
         list(units.write_units(host.ROOT))
         for command in commands:
             units.run(command)
@@ -262,16 +332,33 @@ def _unit_steps() -> Iterator[Step]:
     yield Step("Install the units and their user", by_hand, install)
 
 
-def _start_step() -> Step:
-    services = units.list_services(host.ROOT)
-    commands = (["systemctl", "enable", "--quiet", *services], ["systemctl", "restart", *services])
+def _is_new_machine() -> bool:
+    was_set_up = host.has_file("database-url") and units.are_installed(host.ROOT)
+    return not was_set_up or host.path_of(_NOT_STARTED_YET).exists()
+
+
+def _choose_services(limit: int, settings: Settings) -> list[str]:
+    """Return the enabled services. A new machine gets two workers if the database has room."""
+    if (enabled := units.list_enabled_services(host.ROOT)) or not _is_new_machine():
+        return enabled
+    used = connection_budget.total_budget(limit, workers=2, dashboards=settings.dashboard_processes)
+    has_room = limit - used >= connection_budget.LEFT_TO_APPLICATION
+    return units.list_first_services(host.ROOT, workers=2 if has_room else 1)
+
+
+def _start_step(services: Sequence[str]) -> Step:
+    if not services:
+        return Step("Start no service, because all are disabled", [], _require_login_works)
+    enable = ["systemctl", "enable", "--quiet", *services]
+    restart = ["systemctl", "restart", *services]
 
     def start() -> None:
         _require_login_works()
-        for command in commands:
-            units.run(command)
+        units.run(enable)
+        host.path_of(_NOT_STARTED_YET).unlink(missing_ok=True)
+        units.run(restart)
 
-    return Step(f"Start {', '.join(services)}", [*map(shlex.join, commands)], start)
+    return Step(f"Start {', '.join(services)}", [*map(shlex.join, (enable, restart))], start)
 
 
 def _require_login_works() -> None:

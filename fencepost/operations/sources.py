@@ -18,6 +18,7 @@ from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
+from fencepost.settings.database_url import parse_database_url
 from fencepost.store.relay import readers, refusals, sources
 from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
 from fencepost.store.relay.refusals import RefusedRowSelection
@@ -42,7 +43,7 @@ def parse_source_spec(fields: Mapping[str, Any]) -> SourceSettings:
     """Validate a source's settings, using defaults for None. Raises InvalidInputError."""
     return SourceSettings(
         name=check_source_name(fields.get("name")),
-        url=_parse_source_field("url", values.parse_database_url, fields.get("url") or ""),
+        url=_parse_source_field("url", parse_database_url, fields.get("url") or ""),
         schema=_parse_source_field(
             "schema", values.parse_schema_name, fields.get("schema") or "public"
         ),

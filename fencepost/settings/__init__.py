@@ -21,6 +21,7 @@ from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.models import DEFAULT_RETENTION
 from fencepost.settings import database_files
 from fencepost.settings import values as read
+from fencepost.settings.database_url import database_hosts_and_ports, parse_database_url
 from fencepost.settings.platform import read_platform_values
 from fencepost.settings.secrets import (
     has_embedded_database,
@@ -77,7 +78,7 @@ class Settings:
     """Parsed settings, built by ``load``. Each field is the variable ``FENCEPOST_<FIELD>``."""
 
     database_url: str | None = declare_setting(
-        read.parse_database_url,
+        parse_database_url,
         "The URL of the PostgreSQL database (15 or later) that your application publishes from",
         shown="the embedded database",
         secret=True,
@@ -89,7 +90,7 @@ class Settings:
         default="0",
     )
     replica_url: str | None = declare_setting(
-        read.parse_database_url,
+        parse_database_url,
         "The URL of a [standby](../guides/maintenance.md#failover), which then serves exports"
         " and the API's statistics",
         shown="none",
@@ -167,6 +168,12 @@ class Settings:
         read.integer_parser(1, 64),
         "The number of dashboard processes. Each uses about one core at most",
         default="1",
+    )
+    connection_limit: int | None = declare_setting(
+        read.integer_parser(1, 1_000_000),
+        "How many connections the database allows. Each program uses at most"
+        " [a fifth of them](database.md#connections). Set it behind a pooler",
+        shown="the lowest limit of the login, the database and the server",
     )
     keepalive_seconds: int = declare_setting(
         read.integer_parser(1, 7200),
@@ -612,7 +619,7 @@ class Settings:
         own_addresses = {(each.host, each.port) for each in listening}
         for url in (self.database_url, self.replica_url):
             if url:
-                own_addresses |= read.database_hosts_and_ports(url)
+                own_addresses |= database_hosts_and_ports(url)
         return EndpointEgressRules(
             self.allow_http,
             self.allow_networks,

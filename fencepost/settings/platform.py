@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from fencepost.settings.values import ListenAddress, integer_parser, parse_database_url
+from fencepost.settings.database_url import parse_database_url
+from fencepost.settings.values import ListenAddress, integer_parser
 
 # Render has Cloudflare before its balancer, and Fly adds the app's own address.
 _HOPS_BY_PLATFORMS_VARIABLE: Final = {"RENDER": 3, "FLY_APP_NAME": 2}

@@ -12,9 +12,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from psycopg import ProgrammingError
-from psycopg.conninfo import conninfo_to_dict
-
 from fencepost.encryption.generated import GENERATING_ADVICE, looks_random
 from fencepost.encryption.keyring import ParsedKeySetting
 from fencepost.errors import InvalidInputError, SettingsError
@@ -26,8 +23,6 @@ from fencepost.text import bracket_if_ipv6, check_email_address
 _HOST_PATTERN: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
 _NODE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _SCHEMA_NAME_PATTERN: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
-_DEFAULT_POSTGRESQL_PORT: Final = 5432
-_PORT_LIST_PATTERN: Final = re.compile(r"[0-9,]*")
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 _DECIMAL_PATTERN: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 _URL_AUTHORITY_PATTERN: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
@@ -97,42 +92,6 @@ def choice_parser(*allowed: str) -> Callable[[str], str]:
         return choice_by_lower_case[text.lower()]
 
     return parse
-
-
-def parse_database_url(text: str) -> str:
-    """Validate a database URL. libpq's errors are hidden because they can quote the password."""
-    scheme, separator, rest = text.partition("://")
-    if scheme not in {"postgresql", "postgres"} or not separator or not rest:
-        raise ValueError("must be a URL such as postgresql://user:password@host:5432/database")
-    if not text.isprintable() or " " in text:
-        raise ValueError("contains a space or a control character; percent-encode it, as in %20")
-    try:
-        parts = conninfo_to_dict(text)
-    except ProgrammingError:
-        parts = {"host": "@"}
-    # With an unescaped password, libpq may parse its tail as the host or port.
-    hosts = str(parts.get("host"))
-    ports = str(parts.get("port", ""))
-    if "@" in hosts or not _PORT_LIST_PATTERN.fullmatch(ports):
-        raise ValueError(
-            "cannot be read: in a password write % as %25, / as %2F and @ as %40; the query may"
-            " only contain libpq parameters"
-        )
-    return text
-
-
-def database_hosts_and_ports(url: str) -> set[tuple[str, int]]:
-    """Return the TCP hosts and ports in a database URL."""
-    parts = conninfo_to_dict(url)
-    ports = [
-        int(port or _DEFAULT_POSTGRESQL_PORT) for port in str(parts.get("port") or "").split(",")
-    ]
-    return {
-        (host, ports[min(index, len(ports) - 1)])
-        for name in ("host", "hostaddr")
-        for index, host in enumerate(str(parts.get(name) or "").split(","))
-        if host and not host.startswith("/")
-    }
 
 
 def parse_proxy_url(text: str) -> str:

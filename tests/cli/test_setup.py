@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -37,10 +38,10 @@ DIE_AT_A_NEW_STEP = """
 
 
 class Host:
-    def __init__(self, root, patch=""):
+    def __init__(self, root, patch="", systemd=""):
         self.root = root
         self.folder = root / "etc/fencepost"
-        notes = 'echo "$@" >> "$ROOT/systemctl"'
+        notes = f'echo "$@" >> "$ROOT/systemctl"; [ "$1" != --version ] || echo {systemd}'
         self.environ = make_host(root, {"PATH": os.environ["PATH"]}, systemctl=notes, patch=patch)
 
     def run(self, *arguments, **options):
@@ -55,7 +56,7 @@ class Host:
         self.folder.mkdir(exist_ok=True)
         for name, text in files.items():
             path = self.folder / name.replace("_", "-").replace("conf", "fencepost.conf")
-            path.touch(0o600)
+            path.touch(0o644 if name == "conf" else 0o600)
             path.write_text(text)
 
     def read(self, name):
@@ -98,15 +99,26 @@ def test_it_is_killed_at_each_step_and_replaces_nothing(tmp_path, empty_url):
         assert files.items() <= read_files(tmp_path).items()
         files = read_files(tmp_path)
     steps = [line.split()[0] for line in (tmp_path / "seen").read_text().splitlines() if line]
-    assert steps[:13] == [
-        *("Create", "Add", "Write", "Write", "Write", "Write", "Link", "Install", "Migrate"),
+    assert steps[:14] == [
+        *(
+            "Create",
+            "Add",
+            "Create",
+            "Write",
+            "Write",
+            "Write",
+            "Write",
+            "Link",
+            "Install",
+            "Migrate",
+        ),
         *("Write", "Create", "Start", "Run"),
     ]
     assert_is_running(host, done)
     assert read_files(tmp_path) == files
     assert {name: mode for name, (_, mode) in files.items()} == {
         "fencepost.conf": 0o644,
-        **dict.fromkeys(SECRETS, 0o600),
+        **dict.fromkeys([*SECRETS, "environment"], 0o600),
     }
     assert host.read("fencepost.conf").splitlines() == [
         "FENCEPOST_SCHEMA=webhooks",
@@ -242,3 +254,94 @@ def test_a_wrong_url_leaves_nothing_behind(host, url, says):
     assert says in refused.stderr
     assert "hunter2" not in refused.stderr
     assert not host.folder.exists()
+
+
+@pytest.mark.parametrize("flags", [(), ("--dry-run",)])
+@pytest.mark.parametrize(
+    ("fault", "says"),
+    [
+        ("old systemd", "systemd 247 cannot pass the keys"),
+        ("misspelt", "did you mean FENCEPOST_CONCURRENCY"),
+        ("wrong", "FENCEPOST_CONCURRENCY: must be"),
+        ("private program", "chmod a+rX"),
+        ("private settings", "fencepost.conf, so nothing was changed"),
+    ],
+)
+def test_it_refuses_before_it_changes_anything(tmp_path, empty_url, flags, fault, says):
+    program = tmp_path / "opt/bin/fencepost"
+    program.parent.mkdir(parents=True)
+    program.touch()
+    (tmp_path / "opt").chmod(0o750 if fault == "private program" else 0o755)
+    patch = f"""
+    import fencepost.local.units as units
+    units.program_path = lambda: pathlib.Path({str(program)!r})
+"""
+    host = Host(tmp_path, patch, "systemd 247" if fault == "old systemd" else "systemd 252")
+    settings = {"misspelt": "FENCEPOST_CONCURENCY=4", "wrong": "FENCEPOST_CONCURRENCY=many"}
+    host.write(conf=settings.get(fault, ""))
+    if fault == "private settings":
+        (host.folder / "fencepost.conf").chmod(0o640)
+    files = read_files(tmp_path)
+    refused = host.setup(empty_url, *flags)
+    assert (says in refused.stderr, refused.returncode) == (True, 2), refused.stderr
+    assert read_files(tmp_path) == files
+    assert run(empty_url, "SELECT FROM pg_namespace WHERE nspname = 'webhooks'") == []
+
+
+def test_it_warns_of_an_environment_that_is_open_or_misread(host, empty_url):
+    host.write(environment="export AWS_REGION=eu-west-1\n")
+    (host.folder / "environment").chmod(0o644)
+    done = host.setup(f'"{empty_url}&schema=public"', "--environment", "bob's test")
+    for output in (done.stderr, host.run("doctor").stdout):
+        assert "chmod 600" in output
+        assert "systemd does not read line 1" in output
+    assert '"bob\'s test"' in host.run("environment", "show").stdout
+    assert "FENCEPOST_SCHEMA=webhooks" in host.read("fencepost.conf")
+
+
+def test_a_second_machine_keeps_what_the_database_stores(host, db_url, records, keys):
+    rules = "SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings"
+    records.conn.execute(
+        "UPDATE webhook_publish_settings SET require_sealed = true, max_payload_bytes = 999999"
+    )
+    report_worker(records.conn, Keyring.parse(keys["keys"]))
+    records.conn.execute(
+        """UPDATE webhook_workers SET conventions = '{"header_prefix": "Acme-"}'"""
+    )
+    host.write(**keys)
+    done = host.setup(db_url, "--environment", "production")
+    assert records.conn.execute(rules).fetchone() == (True, 999_999)
+    assert "FENCEPOST_HEADER_PREFIX=Acme-" in host.read("fencepost.conf")
+    assert "fencepost.conf, environment, secret-key" in done.stderr
+
+
+def test_it_starts_nothing_that_was_disabled(host, empty_url):
+    assert_is_running(host, host.setup(empty_url))
+    shutil.rmtree(host.root / "etc/systemd/system/multi-user.target.wants")
+    (host.root / "systemctl").unlink()
+    assert "all of its services are disabled" in host.run("setup").stdout
+    assert not re.search("enable|start", (host.root / "systemctl").read_text())
+
+
+def test_a_small_database_gets_one_worker(host, empty_url):
+    host.write(conf="FENCEPOST_CONNECTION_LIMIT=17")
+    assert_is_running(host, host.setup(empty_url), "fencepost-worker@1 fencepost-dashboard")
+
+
+def test_the_services_login_gets_the_suffix_that_a_pooler_takes_off(tmp_path, empty_url):
+    pooler = """
+    import psycopg
+
+    def connect(url, _connect=psycopg.connect, **options):
+        user = psycopg.conninfo.conninfo_to_dict(url)["user"]
+        if not user.endswith(".project"):
+            raise psycopg.OperationalError("Tenant or user not found")
+        return _connect(url, user=user.removesuffix(".project"), **options)
+
+    psycopg.connect = connect
+    psycopg.ConnectionInfo.user = property(lambda info: info._get_pgconn_attr("user") + ".project")
+"""
+    host = Host(tmp_path, pooler)
+    user = psycopg.conninfo.conninfo_to_dict(empty_url)["user"]
+    assert_is_running(host, host.setup(as_login(empty_url, f"{user}.project")))
+    assert "//fencepost_login.project:" in host.read("database-url")

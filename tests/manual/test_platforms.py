@@ -6,7 +6,7 @@ import json
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import psycopg
 import pytest
@@ -233,3 +233,67 @@ def test_deploys_under_traffic_lose_and_duplicate_nothing(platform, dba, name, d
     logs = "".join(dyno.output for dyno in platform.dynos)
     for secret in (*SECRETS.values(), DATABASE_PASSWORD, signing_secret, link_secret):
         assert secret not in logs
+
+
+class Application:
+    """Holds four connections, and opens a fifth again and again."""
+
+    def __init__(self, url, dba):
+        self.most_used_by_us = 0
+        self._url = url
+        self._dba = dba
+        self._stop = threading.Event()
+
+    @contextmanager
+    def running(self):
+        with ExitStack() as held, ThreadPoolExecutor(1) as pool:
+            for _ in range(4):
+                held.enter_context(psycopg.connect(self._url))
+            connecting = pool.submit(self._connect_again_and_again)
+            try:
+                yield
+            finally:
+                self._stop.set()
+            connecting.result()
+
+    def _connect_again_and_again(self):
+        query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'hosted'"
+        query += " AND application_name ^@ 'fencepost'"
+        while not self._stop.wait(0.02):
+            with psycopg.connect(self._url):
+                ((used,),) = self._dba.execute(query)
+            self.most_used_by_us = max(self.most_used_by_us, used)
+
+
+@pytest.mark.parametrize("name", ["Heroku"])
+def test_twenty_connections_serve_a_burst_and_a_deploy_beside_the_application(platform, dba):
+    dba.execute("ALTER ROLE hosted CONNECTION LIMIT 20")
+    platform.release()
+    worker, web = platform.start("worker"), platform.start("web")
+    application = Application(platform.variables["DATABASE_URL"], dba)
+
+    def call(number):
+        path = "deliveries" if number % 4 == 3 else "events/order.paid"
+        options = {} if number % 4 == 3 else {"json": {"order": number}}
+        method = "POST" if options else "GET"
+        return webs[number % len(webs)].call(method, f"{OPS}/api/v1/{path}", BEARER, **options)
+
+    with Receiver() as receiver, application.running(), ThreadPoolExecutor(16) as clients:
+        endpoint = {"name": "orders", "url": receiver.url, "event_types": ["order.*"]}
+        assert web.call("POST", f"{OPS}/api/v1/subscriptions", BEARER, json=endpoint).ok
+        webs = [web]
+        answers = [*clients.map(call, range(400))]
+        assert application.most_used_by_us <= 20 - 8
+
+        platform.release()
+        new_worker = platform.start("worker")
+        webs.append(platform.start("web"))
+        new_worker.says("worker.started")
+        answers += clients.map(call, range(400, 800))
+        assert (web.end(), worker.end()) == (0, 0)
+        receiver.wait_for(600)
+        assert_doctor_is_content(platform)
+    assert {each.status_code for each in answers} == {200, 202}
+    assert application.most_used_by_us <= 20 - 5
+    orders = {json.loads(each.body)["order"] for each in receiver.requests}
+    assert orders == {number for number in range(800) if number % 4 != 3}

@@ -826,7 +826,7 @@ FAULTS: Final = [
     Fault(
         "each source opens a connection",
         "worker/worker.py",
-        "MAX_CONNECTIONS.get(name, 1)",
+        "max(1, budget[name])",
         "1000",
         ("tests/relay/test_shared_connections.py",),
     ),

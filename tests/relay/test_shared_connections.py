@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.store.connection_slots import ConnectionSlots
 from fencepost.store.relay.outbox import outbox_table_ddl
-from fencepost.worker.slots import ConnectionSlots
-from fencepost.worker.worker import MAX_CONNECTIONS, Worker
+from fencepost.worker.worker import Worker
 from support.receiver import Receiver
 from support.workers import WorkerThread
 
@@ -26,13 +26,10 @@ def test_wait_for_a_connection_slot_times_out_without_leaking_it():
             pass
 
 
-def test_the_limits_leave_one_of_twelve_connections_for_keys():
-    assert sum(MAX_CONNECTIONS.values()) < 12
-
-
 @pytest.mark.slow
+@pytest.mark.parametrize(("limit", "most"), [(100, 12), (20, 4)])
 def test_sources_share_connections_and_a_locked_source_blocks_no_others(
-    app, ours, records, settings
+    app, ours, records, settings, limit, most
 ):
     with Receiver() as receiver:
         records.subscription(url=receiver.url)
@@ -42,8 +39,8 @@ def test_sources_share_connections_and_a_locked_source_blocks_no_others(
             app.insert_many(ROWS)
             ours.add(app.url, name, schema=name)
         app.conn.execute("BEGIN; LOCK s0.fencepost_outbox")
-        with WorkerThread(Worker(settings(ours.url))):
+        with WorkerThread(Worker(settings(ours.url, connection_limit=limit))):
             receiver.wait_for((SOURCES - 1) * ROWS)
             app.conn.execute("COMMIT")
             assert records.value(CONNECTIONS, "fencepost worker relay") <= 3
-            assert records.value(CONNECTIONS, "fencepost worker") <= 12
+            assert records.value(CONNECTIONS, "fencepost worker") <= most

@@ -180,7 +180,9 @@ FAULTS: Final = read("""
 22 is slow, so that every connection is busy | locks on the data being read
   worker/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
   dashboard/api/outage: a read that takes too long is stopped with advice
-23 has no connection left | a limit of four; a worker that starts before its database
+23 has no connection left | a limit of four; none, before and during traffic; a worker that starts before its database
+  system/chaos/shortages: a running worker delivers with no connections left
+  system/chaos/shortages: status and doctor report outcomes that cannot be recorded
   system/chaos/shortages: a worker that gets too few connections waits for them
   system/chaos/outage: a worker that starts before its database waits for it
 24 has no disk left | a small file system that is filled from outside

@@ -13,6 +13,12 @@ if pathlib.Path(sys.orig_argv[1]).name == "fencepost" or sys.orig_argv[2:3] == [
 
     host.ROOT = pathlib.Path(os.environ["ROOT"])
 """
+_ENABLE = """
+wants="$ROOT/etc/systemd/system/multi-user.target.wants"
+[ "$1" != enable ] || for name; do
+    case $name in fencepost-*) mkdir -p "$wants" && touch "$wants/$name.service";; esac
+done
+"""
 
 
 def make_host(root, environ, *, systemctl=None, patch=""):
@@ -21,7 +27,10 @@ def make_host(root, environ, *, systemctl=None, patch=""):
         (root / folder).mkdir(parents=True, exist_ok=True)
     (root / "python/sitecustomize.py").write_text(_SITECUSTOMIZE + patch)
     imitation = f'exec "{sys.executable}" "{ROOT}/tests/manual/systemctl.py" "$@"'
-    for name, script in (("systemctl", systemctl or imitation), ("systemd-sysusers", "")):
+    for name, script in (
+        ("systemctl", _ENABLE + (systemctl or imitation)),
+        ("systemd-sysusers", ""),
+    ):
         path = root / "usr/local/bin" / name
         path.write_text(f"#!/bin/sh\n{script}\n")
         path.chmod(0o755)

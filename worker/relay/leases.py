@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 from uuid import UUID
@@ -77,6 +78,10 @@ class SourceLeasesStep:
         if is_taken or not are_renewed:
             return min(_SHORT_PAUSE_SECONDS, self.interval)
         return self.interval
+
+    def relay_through(self, db: ReconnectingDbConnection) -> None:
+        """Give the relays that start from now on another connection."""
+        self._context = replace(self._context, db=db)
 
     def stop(self) -> None:
         """End the relays, and release their leases so that another worker can take over at once.

@@ -13,11 +13,11 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import FencepostError
+from fencepost.store.connection_slots import ConnectionSlots
 from fencepost.store.deadlines import abort_connection, run_in_thread
 from fencepost.store.fleet import Node
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT
-from fencepost.worker.slots import ConnectionSlots
 
 MAX_CONNECTIONS_PER_NODE: Final = 3
 _PROBE_TIMEOUT_SECONDS: Final = 10.0

@@ -10,6 +10,7 @@ from typing import Final, Literal
 import psycopg
 
 from fencepost.errors import FencepostError, SchemaError
+from fencepost.store.connection_budget import is_limit_reached
 
 MAX_NAMES_PER_FINDING: Final = 3
 MEGABYTE: Final = 1024**2
@@ -38,4 +39,6 @@ def errors_as_findings(findings: Iterator[DoctorFinding]) -> Iterator[DoctorFind
     except SchemaError as error:
         yield problem("schema", str(error))
     except (FencepostError, psycopg.Error) as error:
-        yield problem("database", " ".join(str(error).split()))
+        fix = "close some of the application's connections, or raise the database's limit"
+        message = " ".join(str(error).split())
+        yield problem("database", message, fix if is_limit_reached(error) else None)

@@ -13,7 +13,7 @@ from psycopg import Connection
 from fencepost.errors import SettingsError
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.checks import database, schema, sending, workers
-from fencepost.operations.checks.findings import DoctorFinding, errors_as_findings, problem
+from fencepost.operations.checks.findings import DoctorFinding, errors_as_findings, problem, warning
 from fencepost.operations.checks.fleet import check_fleet, check_node_triggers_and_owner
 from fencepost.operations.checks.keys import check_encryption_keys
 from fencepost.operations.checks.rights import check_owners_and_grants
@@ -58,6 +58,7 @@ def run_all_checks() -> Iterator[DoctorFinding]:
             yield problem("settings", fault)
         return
     yield from check_risky_settings(settings)
+    yield from (warning("settings", *fault) for fault in host.find_environment_faults())
     yield from check_openid_provider(settings)
     if settings.is_embedded:
         if not has_embedded_database(settings.home):
@@ -147,6 +148,7 @@ def _check_single_database(
     yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
     status = DatabaseStatus(conn)
     yield from workers.check_workers_and_queue(status)
+    yield from workers.check_connection_budgets(status, settings)
     yield from sending.check_holds(status)
     yield from workers.check_background_jobs(status)
     yield from workers.check_retention(conn, settings.retention_days)

@@ -14,11 +14,12 @@ from fencepost.health.diagnosis import is_wait_too_long
 from fencepost.operations.checks.database import MAX_HOST_DB_SKEW_SECONDS
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings, host
+from fencepost.store import connection_budget
 from fencepost.store.health import diagnoses
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history import retention
 from fencepost.store.sending.workers import find_settings_mismatches
-from fencepost.text import format_duration
+from fencepost.text import format_count_with_noun, format_duration
 
 
 def check_workers_and_queue(status: DatabaseStatus) -> Iterator[DoctorFinding]:
@@ -68,6 +69,22 @@ def check_workers_and_queue(status: DatabaseStatus) -> Iterator[DoctorFinding]:
             f"a lease expired {format_duration(age * 1000)} ago and has not been reclaimed",
             "start a worker, or check the log of the running one",
         )
+
+
+def check_connection_budgets(status: DatabaseStatus, settings: Settings) -> Iterator[DoctorFinding]:
+    """Add up what the running workers and one dashboard may use, if they have these settings."""
+    limit = settings.connection_limit or connection_budget.read_connection_limit(status.conn)
+    workers = len(status.running_workers)
+    total = connection_budget.total_budget(
+        limit, workers=workers, dashboards=settings.dashboard_processes
+    )
+    who = f"{format_count_with_noun(workers, 'worker')} and a dashboard"
+    message = f"{who} use up to {total} of the {limit} that the database allows"
+    if limit - total >= connection_budget.LEFT_TO_APPLICATION:
+        yield ok("connections", message)
+    else:
+        fix = "run fewer workers or dashboard processes, or raise the database's limit"
+        yield warning("connections", f"{message}, which leaves little to your application", fix)
 
 
 def check_background_jobs(status: DatabaseStatus) -> Iterator[DoctorFinding]:

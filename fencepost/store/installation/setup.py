@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final, LiteralString
 
@@ -35,6 +36,26 @@ def _may_be_true(conn: Connection[Any], query: LiteralString) -> bool:
         return False
     except errors.InsufficientPrivilege:
         return True
+
+
+def read_stored_settings(conn: Connection[Any], schema: str) -> dict[str, str]:
+    """Return the settings that a migration or the latest worker has stored."""
+    conn.execute(sql.SQL("SET search_path = {}").format(sql.Identifier(schema)))
+    stored: dict[str, object] = {}
+    for query in (_SQL.read_publish_settings, _SQL.read_latest_conventions):
+        # The schema may be old, or restored without its grants.
+        with suppress(errors.UndefinedTable, errors.UndefinedColumn, errors.InsufficientPrivilege):
+            stored |= fetch_value(conn, query) or {}
+    return {
+        f"FENCEPOST_{name.upper()}": str(int(value) if isinstance(value, bool) else value)
+        for name, value in stored.items()
+    }
+
+
+def read_poolers_suffix(conn: Connection[Any]) -> str:
+    """Return what a pooler takes off the login's name, such as Supabase's ``.PROJECT``."""
+    login = str(fetch_value(conn, _SQL.read_login))
+    return conn.info.user.removeprefix(login) if conn.info.user.startswith(login) else ""
 
 
 def may_create_login(conn: Connection[Any]) -> bool:

@@ -20,6 +20,16 @@ SELECT EXISTS (SELECT FROM webhook_sources)
 -- name: has_workers
 SELECT EXISTS (SELECT FROM webhook_workers w WHERE {may_worker_be_alive})
 
+-- name: read_publish_settings
+SELECT (SELECT jsonb_build_object('require_sealed', require_sealed, 'max_payload_bytes', max_payload_bytes)
+          FROM webhook_publish_settings)
+
+-- name: read_latest_conventions
+SELECT (SELECT jsonb_strip_nulls(conventions) FROM webhook_workers ORDER BY beat_at DESC LIMIT 1)
+
+-- name: read_login
+SELECT session_user::text
+
 -- name: may_create_login
 -- Since PostgreSQL 16, CREATEROLE does not allow granting a role that another login has made.
 SELECT me.rolsuper OR (me.rolcreaterole AND (

@@ -11,9 +11,9 @@ import pytest
 import requests
 from flask import request
 
+from fencepost.dashboard.db.budget import IS_PAGE_REQUEST_ENVIRON_KEY
 from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import IS_PAGE_REQUEST_ENVIRON_KEY
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.tenant_quotas import (
     QuotaExceededError,

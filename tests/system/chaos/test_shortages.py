@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import resource
 import signal
 import subprocess
@@ -10,13 +11,17 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 from psycopg import Connection, sql
 
+from fencepost.operations.checks.workers import check_workers_and_queue
+from fencepost.store.health.status import DatabaseStatus
 from support.dashboard import answers
 from support.factories import pass_time
 from support.invariants import Shop
 from support.ports import free_port
 from support.programs import Program
+from support.receiver import Answer
 from support.waiting import eventually
 
 Start = Callable[..., Program]
@@ -33,7 +38,7 @@ def test_a_worker_that_gets_too_few_connections_waits_for_them(
     db: Connection[Any], shop: Shop, start: Start
 ) -> None:
     with shop.receiver() as receiver:
-        limit_connections(db, 4)  # a worker has one for each of its steps
+        limit_connections(db, 4)  # one fewer than a worker needs, beside this test's own
         a = start("a", lease_seconds=1)
         for _ in range(20):
             shop.order()
@@ -43,6 +48,64 @@ def test_a_worker_that_gets_too_few_connections_waits_for_them(
         assert a.is_running
         assert len(receiver.requests) == 20
     shop.check()
+
+
+def list_worker_connections(db):
+    query = "SELECT application_name FROM pg_stat_activity WHERE datname = current_database()"
+    return sorted(name for (name,) in db.execute(query) if name.startswith("fencepost worker"))
+
+
+@pytest.mark.parametrize("orders_before", [0, 100], ids=["before traffic", "during traffic"])
+def test_a_running_worker_delivers_with_no_connections_left(db, shop, start, orders_before):
+    purposes = ("fanout", "heartbeat", "send", "upkeep")
+    with shop.receiver() as receiver:
+        a = start(
+            "a", moment="beat", action="import fencepost.worker.idle as i; i.IDLE_AFTER_SECONDS = 0"
+        )
+        eventually(
+            lambda: list_worker_connections(db) == [f"fencepost worker {p}" for p in purposes]
+        )
+        for _ in range(orders_before):
+            shop.order()
+        limit_connections(db, 0)
+        for _ in range(100):
+            shop.order()
+        eventually(shop.are_settled)
+        a.send(signal.SIGTERM)
+        assert (a.wait(), len(receiver.requests)) == (0, orders_before + 100)
+    limit_connections(db, -1)
+    shop.check()
+
+
+@pytest.mark.parametrize("fault", ["too many connections", "no room today"])
+def test_status_and_doctor_report_outcomes_that_cannot_be_recorded(db, shop, start, fault):
+    def answer(_request):
+        if fault == "too many connections":
+            limit_connections(db, 0)
+            db.execute(
+                "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+                " WHERE datname = current_database() AND application_name = 'fencepost worker send'"
+            )
+        return Answer()
+
+    db.execute(
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql"
+        " AS $$ BEGIN RAISE 'no room today'; END $$;"
+        " CREATE TRIGGER refuse BEFORE UPDATE ON webhook_deliveries"
+        " FOR EACH ROW WHEN (NEW.current_state = 'DELIVERED') EXECUTE FUNCTION refuse()"
+    )
+    hurry = "import fencepost.worker.worker as w; w.OUTCOME_WRITE_GRACE_SECONDS = 1"
+    with shop.receiver(answer):
+        start("a", moment="beat", action=hurry, lease_seconds=3)
+        shop.order()
+        eventually(lambda: any(each.trouble for each in DatabaseStatus(db).running_workers))
+        findings = [each.message for each in check_workers_and_queue(DatabaseStatus(db))]
+        assert DatabaseStatus(db).stoppage == "no_worker"
+        limit_connections(db, -1)
+        start("b")
+        eventually(lambda: len(DatabaseStatus(db).running_workers) == 2)
+        assert DatabaseStatus(db).stoppage == "stuck"
+    assert re.search(f"cannot record outcomes: .*{fault}", " ".join(findings))
 
 
 def test_running_out_of_file_descriptors_uses_no_attempt(

@@ -55,7 +55,9 @@ def machine(tmp_path_factory):
     with boot(image.build(), tmp_path_factory.mktemp("machine")) as machine:
         machine.run(f"cd ~/fencepost && {SURROUNDINGS} {SECRET}")
         machine.run(trust.removeprefix("$ ").replace(" db-ca.pem", " ~/db-ca.pem"))
-        machine.run(install)
+        machine.run(f"(umask 027; {install.replace('sudo ', '')})")
+        refusal = machine.run(f"! {setup} && ! test -e /etc/fencepost")
+        machine.run(re.search(r"chmod .*", refusal)[0])
         machine.run(neighbours(client_id))
         machine.setup_output = machine.run(on_a_terminal(setup, url, ""))
         # What this network asks for: private addresses, its own CA, and nginx.
