@@ -8,13 +8,13 @@ import json
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
 from itertools import accumulate
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias, cast
 from uuid import UUID
 
 from fencepost import aliases, pydantic_dumps
@@ -340,13 +340,20 @@ def advising_on_aliases(payload: object) -> Iterator[None]:
         raise
 
 
+def _dump_struct(value: object, convert: Callable[[object], object]) -> object | None:
+    """Return the JSON value of a msgspec struct, or None for anything else."""
+    if hasattr(type(value), "__struct_fields__") and (msgspec := sys.modules.get("msgspec")):
+        return cast("object", msgspec.to_builtins(value, enc_hook=convert))
+    return None
+
+
 def _dump_json(payload: object) -> tuple[str, list[tuple[object, object]]]:
     """Return compact JSON, and each model in the payload with the value that it became."""
     models: list[tuple[object, object]] = []
 
     def convert(value: object) -> object:
-        if hasattr(type(value), "__struct_fields__") and (msgspec := sys.modules.get("msgspec")):
-            return msgspec.to_builtins(value, enc_hook=convert)
+        if (struct := _dump_struct(value, convert)) is not None:
+            return struct
         sent = _to_json_value(value)
         if isinstance(sent, dict | list):
             models.append((value, sent))
@@ -398,6 +405,8 @@ def _structured_value_to_dict(value: Any) -> object:  # noqa: ANN401 - the value
         if pydantic_dumps.has_rules(type(value)):
             return pydantic_dumps.dump_dataclass(value, _to_json_value)
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
+    if (struct := _dump_struct(value, _to_json_value)) is not None:  # within a Pydantic dataclass
+        return struct
     if isinstance(value, Mapping):
         return dict(value)
     if hasattr(type(value), "model_dump"):  # a Pydantic 2 model

@@ -31,6 +31,7 @@ from fencepost.producer import (
     make_event,
     raise_if_event_refused,
 )
+from fencepost.pydantic_dumps import encode_where_rows_load
 from fencepost.relay import rows as outbox_rows
 from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from fencepost.store.queries import load_named_statements
@@ -149,7 +150,7 @@ async def apublish(
     """
     producer = producer or _producer_of_this_process()
     run = await _make_async_statement_runner(connection, producer)
-    body = encode_payload(payload, content_type)
+    body = await encode_where_rows_load(lambda: encode_payload(payload, content_type))
     event = make_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _given_or_current_trace(traceparent, tracestate)

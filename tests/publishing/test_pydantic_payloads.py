@@ -1,20 +1,24 @@
 """A payload holds what Pydantic itself would dump, and all the columns of a SQLModel row."""
 
+import asyncio
 import json
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
+import msgspec
 import pydantic
 import pytest
 import sqlmodel
 from django.utils.functional import lazystr
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
-from sqlalchemy.orm import defer
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import defer, load_only
 from typing_extensions import TypedDict
 
-from fencepost import InvalidInputError
+from fencepost import InvalidInputError, apublish
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
+from fencepost.producer import Producer
 
 CARD = "4111111111111111"
 NOON = datetime(2027, 1, 2, 12, tzinfo=UTC)
@@ -135,10 +139,18 @@ class Bill(sqlmodel.SQLModel, table=True):
     amount: int
 
 
+class Order(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    total: int = 1
+    note: str = "private"
+    version: int = sqlmodel.Field(default=1, sa_column_kwargs={"onupdate": sqlmodel.text("7")})
+
+
 @pytest.fixture
 def session():
     engine = sqlmodel.create_engine("sqlite://")
     Bill.__table__.create(engine)
+    Order.__table__.create(engine)
     with sqlmodel.Session(engine) as session:
         yield session
     engine.dispose()
@@ -196,9 +208,64 @@ def test_column_that_a_query_left_out_stays_out(session):
     assert sent(bill) == {"id": 1}
 
 
-def test_row_with_one_expired_column_is_accepted_where_it_cannot_be_loaded(session):
+def test_row_with_one_expired_column_is_accepted_where_it_cannot_be_loaded(session, caplog):
     session.add(bill := Bill(amount=1999))
     session.flush()
     session.expire(bill, ["amount"])  # as a flush does with a column that the database updates
     session.expunge(bill)
     assert sent(bill) == {"id": 1}
+    assert "A Bill is published without amount" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ((), {"id": 1, "total": 2, "note": "private", "version": 7}),
+        ((defer(Order.note),), {"id": 1, "total": 2, "version": 7}),
+        ((load_only(Order.total),), {"id": 1, "total": 2}),
+    ],
+)
+def test_columns_that_a_flush_has_expired_are_sent(session, options, expected):
+    session.add(Order())
+    session.commit()
+    session.expunge_all()
+    order = session.exec(sqlmodel.select(Order).options(*options)).one()
+    order.total = Order.total + 1
+    session.flush()
+    assert sent(Plain(order)) == {"data": expected}
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+@pytest.mark.parametrize("expire", ["flush", "commit"])
+def test_rows_of_an_asynchronous_session_are_loaded(
+    superuser_url, keyring, records, driver, expire
+):
+    async def change_and_publish():
+        engine = create_async_engine(superuser_url.replace("postgresql:", f"postgresql+{driver}:"))
+        async with AsyncSession(engine) as session:
+            await (await session.connection()).run_sync(Order.__table__.create)
+            session.add(order := Order())
+            await session.flush()
+            order.total = Order.total + 1
+            await getattr(session, expire)()
+            await apublish(session, "order.changed", order, producer=Producer(keyring))
+            await session.commit()
+        await engine.dispose()
+
+    asyncio.run(change_and_publish())
+    ((id_, sealed),) = records.conn.execute("SELECT event_id, sealed FROM webhook_payloads")
+    body = keyring.unseal_payload(
+        sealed, event_id=id_, content_type=JSON_CONTENT_TYPE, event_type="order.changed"
+    )
+    assert json.loads(body) == {"id": 1, "total": 2, "note": "private", "version": 7}
+
+
+def test_pydantic_dataclass_may_hold_a_msgspec_struct():
+    class Line(msgspec.Struct):
+        total: int
+
+    @pydantic.dataclasses.dataclass
+    class Note:
+        lines: Any
+
+    assert sent(Note([Line(2)])) == {"lines": [{"total": 2}]}
