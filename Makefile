@@ -109,7 +109,7 @@ $(BUILDER): constraints.txt scripts/setup.sh
 	@touch $@
 
 demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and traffic
-	@$(BIN)/fencepost demo
+	@FENCEPOST_HOME="$${FENCEPOST_HOME:-.fencepost-demo}" $(BIN)/fencepost demo
 
 check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and fencing
 	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport

@@ -176,7 +176,8 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         result = super().handle(conn)
         if not result and hasattr(util, "close_graceful"):
             with suppress(OSError):
-                util.close_graceful(conn.sock.dup())
+                # Read on: a client that is still sending a refused body reads no answer before.
+                util.close_graceful(conn.sock.dup(), max_drain=sys.maxsize)
                 conn.sock.shutdown(socket.SHUT_RD)
         return result
 

@@ -18,6 +18,7 @@ from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     json_option,
     print_json,
+    print_tenant_warnings,
     print_to_stderr,
     tenant_option,
 )
@@ -120,6 +121,7 @@ def _publish_ndjson_batch(file: BinaryIO, envelope: EventRoutingAndRefs, *, as_j
     entries = parse_event_lines(body, limits.max_payload_bytes, _MAX_NDJSON_LINES)
     if not entries:
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
+    print_tenant_warnings(*(entry.address.tenant for entry in entries))
     with open_session(require=("keys",), role="producer") as db:
         try:
             published = ops.publishing.publish_batch(db, entries, envelope)

@@ -8,6 +8,7 @@ from typing import Any
 
 from psycopg import Connection
 
+from fencepost.errors import SchemaError
 from fencepost.operations import release
 from fencepost.operations.connections import (
     open_cli_connection,
@@ -20,7 +21,7 @@ from fencepost.operations.fleet.migrations import (
 )
 from fencepost.settings import Settings
 from fencepost.store.connections import read_single_login
-from fencepost.store.installation import checks, environment
+from fencepost.store.installation import checks, environment, objects
 from fencepost.store.publishing import publish
 from fencepost.store.schema import migrate
 
@@ -78,6 +79,9 @@ def migrate_and_store_settings(
         say=say,
     )
     with open_cli_connection(settings, "owner") as conn, conn.transaction():
+        installed = objects.list_installed_objects(conn, settings.schema, revision)
+        if fault := objects.describe_row_security(conn, installed):
+            raise SchemaError("; ".join(fault))
         publish.save_publish_settings(
             conn,
             require_sealed=settings.require_sealed,

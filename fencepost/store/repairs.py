@@ -13,6 +13,7 @@ from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import (
     list_installed_objects,
+    list_table_names,
     list_tables_of_later_revisions,
 )
 from fencepost.store.queries import load_named_statements
@@ -44,7 +45,9 @@ def describe_damage(
             "dump with pg_dump --no-toast-compression, and restore into an empty database",
         )
     # Before 0.5.0, some tables had no primary key.
-    if revision >= "0103" and (tables := fetch_column(conn, _SQL.list_tables_without_primary_key)):
+    ours = {"ours": list_table_names(revision)}
+    keyless = _SQL.list_tables_without_primary_key
+    if revision >= "0103" and (tables := fetch_column(conn, keyless, ours)):
         return (
             f"rows may be doubled, because these tables have no primary key: {', '.join(tables)}",
             RESTORE_ADVICE,

@@ -34,7 +34,7 @@ SELECT {our_table('webhook_events')} IS NOT NULL AND {our_table('webhook_outbox'
 -- name: list_tables_without_primary_key
 SELECT c.relname::text
   FROM pg_class c JOIN pg_class v ON v.oid = {our_table('fencepost_schema_version')} AND v.relnamespace = c.relnamespace
- WHERE {is_our_relation(c)} AND c.relkind = 'r'
+ WHERE c.relname = ANY (%(ours)s) AND c.relkind = 'r'
    AND NOT c.relispartition AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary)
  ORDER BY 1;
 

@@ -144,3 +144,8 @@ def test_ndjson_input_is_published_atomically(fencepost, records):
     assert publish(stdin="\n".join(lines)).stdout == ids
     assert records.value("SELECT count(*) FROM webhook_events WHERE tenant = 'acme'") == 1500
     assert "each line has its own" in publish("a", status=2).stderr
+
+
+def test_ndjson_warns_of_a_tenant_that_looks_like_another(fencepost):
+    line = '{"event_type": "a", "payload": 1, "tenant": " vshop "}'
+    assert "only looks like 'vshop'" in fencepost.run("publish", "--ndjson", "-", stdin=line).stderr

@@ -18,7 +18,11 @@ from fencepost.operations.checks.findings import (
 from fencepost.store.installation import grants, without_roles
 from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
-from fencepost.store.installation.objects import SchemaObject, list_installed_objects
+from fencepost.store.installation.objects import (
+    SchemaObject,
+    describe_row_security,
+    list_installed_objects,
+)
 from fencepost.store.repairs import BOTH_SCHEMAS_ADVICE
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
 from fencepost.text import requote
@@ -67,6 +71,8 @@ def _owner_and_grant_findings(
     if absent := grants.list_missing_schema_objects(objects):
         message = f"objects are missing: {_join_first_few_names(absent)}"
         yield problem("schema", message, BOTH_SCHEMAS_ADVICE)
+    if fault := describe_row_security(conn, objects):
+        yield problem("rights", *fault)
     fix = _MIGRATE_COMMAND
     if misowned := grants.list_misowned_objects(objects):
         owners = _join_first_few_names(each.owner for each in misowned)

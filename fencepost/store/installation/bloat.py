@@ -16,6 +16,7 @@ from psycopg import Connection
 from psycopg.pq import ExecStatus
 
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
+from fencepost.store.installation.objects import list_table_names
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.schema import MIGRATION_LOCK_KEY
@@ -35,7 +36,9 @@ class BloatedIndex:
 def list_bloated_indexes(conn: Connection[Any], *, factor: int, slack: int) -> list[BloatedIndex]:
     """List the indexes over ``factor`` times the size of their entries plus ``slack`` bytes."""
     params = {"factor": factor, "slack": slack, "first_version": FIRST_VERSION_WITH_MAINTAIN}
-    return fetch_all(conn, BloatedIndex, _SQL.list_bloated_indexes, params)
+    return fetch_all(
+        conn, BloatedIndex, _SQL.list_bloated_indexes, params | {"ours": list_table_names()}
+    )
 
 
 def has_unfinished_index(conn: Connection[Any]) -> bool:

@@ -15,7 +15,8 @@ SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::
  CROSS JOIN LATERAL (
        SELECT pg_relation_size(x.indexrelid) AS bytes,
               greatest(i.reltuples, CASE WHEN x.indpred IS NULL THEN pg_stat_get_live_tuples(t.oid) END) AS entries
-        WHERE {is_our_relation(t)} OFFSET 0) s
+        WHERE (SELECT r.relname FROM pg_class r WHERE r.oid = coalesce(pg_partition_root(t.oid), t.oid)) = ANY (%(ours)s)
+       OFFSET 0) s
  WHERE t.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())
    AND i.relkind = 'i' AND x.indisvalid
    AND CASE WHEN s.bytes > %(slack)s THEN s.bytes > %(slack)s + %(factor)s * s.entries * (

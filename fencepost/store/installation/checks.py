@@ -13,6 +13,7 @@ from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
 )
 from fencepost.store.installation import bloat
+from fencepost.store.installation.objects import list_table_names
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.text import escape_to_one_line
@@ -173,9 +174,8 @@ def describe_shared_schema(conn: Connection[Any]) -> str | None:
 
 def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable]:
     """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD_TUPLES``."""
-    return fetch_all(
-        conn, UnderVacuumedTable, _SQL.list_under_vacuumed_tables, {"maximum": MAX_DEAD_TUPLES}
-    )
+    params = {"maximum": MAX_DEAD_TUPLES, "ours": list_table_names()}
+    return fetch_all(conn, UnderVacuumedTable, _SQL.list_under_vacuumed_tables, params)
 
 
 def list_bloated_indexes(conn: Connection[Any]) -> list[bloat.BloatedIndex]:

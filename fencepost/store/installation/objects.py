@@ -72,6 +72,25 @@ def list_installed_objects(conn: Connection[Any], schema: str, revision: str) ->
     return fetch_all(conn, SchemaObject, _SQL.list_installed_objects, params)
 
 
+def list_table_names(revision: str = "9999") -> list[str]:
+    """Return the names of our tables and views. The application's may have the same prefix."""
+    return sorted(_object_names_at_revision(revision, of_functions=False))
+
+
+def describe_row_security(
+    conn: Connection[Any], objects: Sequence[SchemaObject]
+) -> tuple[str, str] | None:
+    """Return the fault and its fix, if row-level security hides every row of a table from us."""
+    params = {"oids": [each.oid for each in objects], "has_roles": objects[0].has_roles}
+    if not (tables := fetch_column(conn, _SQL.list_tables_closed_by_row_security, params)):
+        return None
+    statements = " ".join(f"ALTER TABLE {each} DISABLE ROW LEVEL SECURITY;" for each in tables)
+    return (
+        f"row-level security hides all rows of {len(tables)} of Fencepost's tables from it",
+        f"exempt them from any trigger that turns it on for new tables, and run: {statements}",
+    )
+
+
 def list_name_clashes(
     conn: Connection[Any], schema: str, current: str | None, target: str
 ) -> list[str]:

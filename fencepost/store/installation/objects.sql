@@ -62,3 +62,10 @@ SELECT c.oid::regclass::text
   JOIN pg_database d ON d.oid = l.database AND d.datname = current_database()
   JOIN pg_class c ON c.oid = l.relation AND c.relkind = 'r'
  WHERE l.mode = 'ShareUpdateExclusiveLock' AND l.granted AND {is_our_relation(c)} AND pg_table_is_visible(c.oid)
+
+-- name: list_tables_closed_by_row_security
+-- The owner, as whom programs without roles run, is exempt unless it is forced.
+SELECT format('%%s.%%I', c.relnamespace::regnamespace, c.relname) FROM pg_class c
+ WHERE c.oid = ANY (%(oids)s::oid[]) AND c.relrowsecurity AND (%(has_roles)s OR c.relforcerowsecurity)
+   AND NOT c.relispartition AND NOT EXISTS (SELECT FROM pg_policy p WHERE p.polrelid = c.oid)
+ ORDER BY 1

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -128,3 +128,11 @@ def test_clients_that_keep_their_socket_open_do_not_block_others(port):
             client.sendall(b"GET /healthz HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
         assert all(b" 200 " in client.recv(1024) for client in clients)
         assert ask(port, "/healthz") == 200
+
+
+@pytest.mark.usefixtures("process")
+def test_a_client_that_sends_too_much_gets_its_refusal_at_once(port, records):
+    headers = {"Authorization": f"Bearer {records.token('admin')}"}
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as conn:
+        conn.request("POST", "/api/v1/events/a.b", b"1" * 20_000_000, headers)
+        assert conn.getresponse().status == 413

@@ -141,3 +141,16 @@ def test_grants_in_a_separate_schema_are_checked_and_repaired(guest, start_serve
     assert "lack their rights" in guest.findings(url, "schema", schema="webhooks")[0]["message"]
     guest.command(url, "migrate", schema="webhooks")
     assert guest.findings(url, "rights", schema="webhooks")[0]["level"] == "ok"
+
+
+def test_row_security_from_a_trigger_is_named_with_its_fix(guest, empty_url):
+    guest.command(empty_url, "migrate")
+    admin = as_login(empty_url, "postgres")
+    run(admin, "ALTER TABLE webhook_events ENABLE ROW LEVEL SECURITY")
+    refused = guest.command(empty_url, "migrate", status=1).stderr
+    assert any(
+        "row-level security hides" in each["message"]
+        for each in guest.findings(empty_url, "rights")
+    )
+    run(admin, refused.partition("run: ")[2])
+    guest.command(empty_url, "migrate")

@@ -115,3 +115,11 @@ def test_an_installation_never_loses_its_roles(guest, url, login):
     guest.command(url, "migrate", "--without-roles")
     assert run(url, OWNERS) == ["fencepost_owner"]
     assert problems(guest, url) == []
+
+
+def test_an_applications_table_with_our_prefix_needs_no_primary_key(guest, start_plain_server):
+    url = start_plain_server("plain").url()
+    guest.command(url, "migrate", "--without-roles")
+    run(url, "CREATE TABLE webhook_endpoints_topics (endpoint int, topic int)")
+    guest.command(url, "migrate")
+    assert problems(guest, url) == []
