@@ -132,7 +132,7 @@ def test_an_endpoint_that_was_paused_for_failing_is_not_simply_to_be_resumed(fen
     stop = {"state": "paused", "paused_reason": "failing", "stop_cause": "failing"}
     make_subscription(owner, **stop)
     found = " ".join(findings(fencepost))
-    assert "1 is paused because the endpoint kept failing" in found
+    assert "1 is paused, and the endpoint had kept failing" in found
     assert "resume it" not in found
 
 

@@ -2,6 +2,7 @@
 
 import json
 import random
+import time
 from contextlib import closing
 from dataclasses import replace
 
@@ -84,8 +85,16 @@ def work(db, worker):
 
 @pytest.fixture
 def send(db, keyring):
+    latest = 0
+
+    def clock():
+        """Give each event a millisecond of its own, since ids within one are in random order."""
+        nonlocal latest
+        latest = max(time.time_ns(), latest + 1_000_000)
+        return latest
+
     def publish_sealed(payload, event_type="invoice.paid", **options):
-        producer = Producer(keyring, "public", "node")
+        producer = Producer(keyring, "public", "node", clock=clock)
         with db.transaction():
             return publish(db, event_type, payload, producer=producer, **options)
 

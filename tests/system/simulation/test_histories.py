@@ -124,7 +124,7 @@ def test_ledger_and_judge_import_no_product_code(module):
     assert {name for name in imported if name.startswith(("fencepost", "support", "psycopg"))} <= {
         "support.ledger",
         "support.small_ledger",
-        "support.small_messages",
+        "support.small_judge",
     }
 
 
