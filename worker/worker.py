@@ -101,9 +101,10 @@ class Worker:
         ]
         self._lease = timedelta(seconds=settings.lease_seconds)
         self._rng = random.SystemRandom()
-        self._connections: dict[str, ReconnectingDbConnection] = {}
+        self._connections: list[ReconnectingDbConnection] = []
         self._send_db = self._make_step_connection("send", prefers_indexes=True, sends=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
+        self._relay_db = self._make_step_connection("relay", prefers_indexes=True, patience=0.01)
         self._idle_detector = IdleDetector(
             self._upkeep_db, while_quiet=self._close_idle_db_connections, clock=monotonic_seconds
         )
@@ -283,7 +284,7 @@ class Worker:
     def _make_source_leases(self, keyring: Keyring, endpoint_keyring: Keyring) -> SourceLeasesStep:
         settings = self._settings
         context = SharedRelayResources(
-            db=self._make_step_connection("relay", prefers_indexes=True, patience=0.01),
+            db=self._relay_db,
             url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
             environment=settings.environment,
@@ -394,7 +395,7 @@ class Worker:
             self._lanes.close()
             self._payload_checks.close()
             self._rebuilds.close()
-            for db in self._connections.values():
+            for db in self._connections:
                 db.close()
             at_exit.close()
 
@@ -458,8 +459,9 @@ class Worker:
     def _apply_budget(self, limit: int) -> None:
         budget = divide_budget(limit)
         log.info("worker.budget connections=%d limit=%d", budget.total(), limit)
-        for name, db in self._connections.items():
-            db.limit_to(max(1, budget[name]))
+        self._send_db.limit_to(budget["send"])
+        self._upkeep_db.limit_to(budget["upkeep"])
+        self._relay_db.limit_to(budget["relay"])
         if not budget["relay"]:
             self._sources.relay_through(self._send_db)
         self._rebuilds.has_connection = bool(budget["rebuild"])
@@ -536,7 +538,7 @@ class Worker:
             max_connections=1,
             on_connect=self._fetch_holds if sends else None,
         )
-        self._connections[name] = db
+        self._connections.append(db)
         return db
 
     def _fetch_holds(self, conn: Connection[Any]) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from fencepost.dashboard import auth
 from fencepost.dashboard.db import database
 from fencepost.operations import dead_letters
+from fencepost.store.connection_budget import MIN_DASHBOARD_CONNECTIONS
 from support.dashboard import Api, portal_client
 
 
@@ -40,7 +41,7 @@ def test_portal_page_loads_if_the_owner_crashes_after_the_login_check(fleet, new
 
 
 def test_concurrent_pages_needing_two_nodes_do_not_deadlock_the_pools(fleet, new_app, monkeypatch):
-    monkeypatch.setattr(database, "POOL_SIZE", 2)
+    monkeypatch.setattr(database, "POOL_SIZE", MIN_DASHBOARD_CONNECTIONS)
     app, _, sub = dashboard(fleet, new_app)
     cookie, (delivery,) = fleet.a.records.user("dana", "admin"), fleet.b.records.deliveries(sub)
     count, together, on_b = (
