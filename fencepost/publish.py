@@ -21,6 +21,7 @@ from fencepost.events import (
     TEST_EVENT_TYPE,
     encode_payload,
 )
+from fencepost.expired_rows import encode_where_rows_load
 from fencepost.producer import (
     NewEvent,
     Producer,
@@ -31,7 +32,6 @@ from fencepost.producer import (
     make_event,
     raise_if_event_refused,
 )
-from fencepost.pydantic_dumps import encode_where_rows_load
 from fencepost.relay import rows as outbox_rows
 from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from fencepost.store.queries import load_named_statements

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, Final, cast, get_type_hints
+from typing import Any, Final, get_type_hints
 
-log = logging.getLogger(__name__)
+from fencepost.expired_rows import load_expired_columns
 
 _RULE_PATTERN: Final = re.compile(r"\bexclude=True|\bexclude_if=|\b(Plain|Wrap)Serializer\(")
 _resolve_annotations: Final = lru_cache(maxsize=1024)(get_type_hints)
@@ -108,58 +106,10 @@ def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
     declared = getattr(kind, "model_fields" if hasattr(kind, "model_fields") else "__fields__", {})
     names = {name for name, it in declared.items() if not getattr(it, "field_info", it).exclude}
     state = getattr(value, "_sa_instance_state", None)
-    if state and (expired := names & state.expired_attributes):
-        (_load_row if state.expired else _load_columns)(value, expired)
+    if state and (expired := (names & state.expired_attributes) - vars(value).keys()):
+        load_expired_columns(value, expired)
     return [
         *(each for name, each in vars(value).items() if name in names),
         *(getattr(value, name) for name in getattr(kind, "model_computed_fields", ())),
         getattr(value, "__pydantic_extra__", None),
     ]
-
-
-def _load_columns(row: Any, expired: set[str]) -> None:  # noqa: ANN401
-    """Load what a flush has expired. If that cannot be done, the row is sent without it."""
-    state = row._sa_instance_state  # noqa: SLF001 - SQLAlchemy is not a dependency
-    if not (names := sorted(expired - _left_out_by_query(state))):
-        return
-    if state.persistent:
-        with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):
-            state.session.refresh(row, names)
-            return
-    log.warning(
-        "A %s is published without %s, which have expired and cannot be loaded here."
-        " Refresh it in its session first.",
-        type(row).__name__, ", ".join(names),
-    )  # fmt: skip
-
-
-def _left_out_by_query(state: Any) -> set[str]:  # noqa: ANN401
-    """Return the columns that were deferred. A flush also expires those, if it changes them."""
-    if not state.load_options:
-        return set()
-    sqlalchemy = sys.modules["sqlalchemy"]
-    try:
-        query = sqlalchemy.select(state.mapper).options(*state.load_options)
-        selected = query.compile().compile_state.statement.selected_columns
-    except sqlalchemy.exc.SQLAlchemyError:  # the options are about a row that refers to this one
-        return set()
-    columns = state.mapper.columns.items()
-    return {name for name, column in columns if selected.corresponding_column(column) is None}
-
-
-async def encode_where_rows_load(encode: Callable[[], bytes]) -> bytes:
-    """Call ``encode`` so that it can load the rows of an asynchronous session."""
-    if {"sqlmodel", "sqlalchemy.ext.asyncio", "greenlet"} <= sys.modules.keys():
-        return cast("bytes", await sys.modules["sqlalchemy"].util.greenlet_spawn(encode))
-    return encode()
-
-
-def _load_row(row: object, names: Iterable[str]) -> None:
-    try:
-        for name in names:
-            getattr(row, name)
-    except sys.modules["sqlalchemy"].exc.SQLAlchemyError as error:
-        raise ValueError(
-            f"a {type(row).__name__} has expired columns that cannot be loaded here,"
-            " so refresh it in its session"
-        ) from error

@@ -21,7 +21,9 @@ _HIDDEN_FROM_SERVICES: Final = ("home", "root", "run/user", "tmp", "var/tmp")
 """The folders that ``ProtectHome`` and ``PrivateTmp`` hide."""
 _FIRST_SYSTEMD: Final = 251  # the units name their credentials with %d
 _SERVERS_LIBRARIES: Final = ("flask", "gunicorn", "jinja2", "requests", "sqlalchemy")
-_IDENTITY_PATTERN: Final = re.compile(r"^\s*(User|Group|SupplementaryGroups)\s*=", re.MULTILINE)
+_RIGHTS_PATTERN: Final = re.compile(
+    r"^\s*(User|Group|SupplementaryGroups|LoadCredential)\s*=", re.MULTILINE
+)
 
 
 def require_usable(root: Path) -> None:
@@ -47,7 +49,7 @@ def require_usable(root: Path) -> None:
 def require_readable(root: Path, files: Iterable[Path]) -> None:
     """Raise SettingsError if the services' user, who may not exist yet, could not read a file."""
     overrides = root.glob("etc/systemd/system/fencepost-*.d/*.conf")
-    if any(_IDENTITY_PATTERN.search(each.read_text(errors="replace")) for each in overrides):
+    if any(_RIGHTS_PATTERN.search(each.read_text(errors="replace")) for each in overrides):
         return  # an administrator has given the services other rights
     paths = {
         each for file in files for path in (file, file.resolve()) for each in (path, *path.parents)
@@ -58,7 +60,7 @@ def require_readable(root: Path, files: Iterable[Path]) -> None:
             fix = f"-R a+rX {sys.prefix}" if path.is_relative_to(sys.prefix) else f"a+rX {path}"
             raise SettingsError(
                 f"the services run as the user {_USER}, who cannot read {path}, so nothing was"
-                f" changed. A strict umask does that. Run this, and then setup again: chmod {fix}"
+                f" changed. Unless it holds a secret, run this and then setup again: chmod {fix}"
             )
 
 

@@ -36,6 +36,12 @@ from fencepost.store.installation import setup as store
 KEY_FILES: Final = ("keys", "endpoint-keys")
 _SECRETS_TO_MAKE: Final = (*KEY_FILES, "secret-key")
 _REQUIRED_SETTINGS: Final = ("keys", "endpoint_keys", "secret_key")
+_SHARED_RULES: Final = ("require_sealed", "max_payload_bytes", "retention_days")
+_CREDENTIALS: Final = (
+    *_SECRETS_TO_MAKE,
+    *("database-url", "oidc-secret", "outgoing-proxy", "replica-url"),
+)
+"""The files that systemd reads for the services."""
 _PUBLIC_FILES: Final = ("sslrootcert", "sslcert", "sslcrl")
 _NOT_STARTED_YET: Final = ".not-started"
 """This file tells an unfinished setup from one whose services were all disabled afterwards."""
@@ -79,12 +85,13 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
             raise ConflictError(_explain_missing_keys(schema, lacking))
         is_joining = is_installed and not (host.has_file("database-url") and _has_configuration())
         wanted = _choose_settings(choices, configured, schema, is_installed=is_installed)
+        stored = store.read_stored_settings(conn, schema) if is_installed else {}
         if is_joining:
-            stored = store.read_stored_settings(conn, schema).items()
             defaults = {(each.name, each.default) for each in SETTING_DEFINITIONS}
-            wanted |= dict(sorted(stored - defaults))
+            wanted |= dict(sorted(stored.items() - defaults))
         new = {name: text for name, text in wanted.items() if text and name not in configured}
         settings = _check_settings(new, choices.owner_url, say)
+        _warn_of_changed_rules(stored, settings, say)
         if is_joining and not host.path_of(_NOT_STARTED_YET).exists():
             say(_advise_on_joining())
         limit = settings.connection_limit or connection_budget.read_connection_limit(conn)
@@ -178,12 +185,33 @@ def _check_settings(new: dict[str, str], owner_url: str, say: Callable[[str], ob
         if f"{name}_FILE" not in variables:
             variables.setdefault(name, text)
     settings = Settings.load(variables, require=_REQUIRED_SETTINGS)
-    options = conninfo_to_dict(settings.database_url or "")
-    certificates = [Path(str(options[name])) for name in _PUBLIC_FILES if name in options]
-    readiness.require_readable(host.ROOT, [host.path_of("fencepost.conf"), *certificates])
+    readiness.require_readable(host.ROOT, _list_named_files(variables, settings))
     for warning in (*settings.warnings, *map("; ".join, host.find_environment_faults())):
         say(f"Warning: {warning}")
     return settings
+
+
+def _list_named_files(variables: dict[str, str], settings: Settings) -> set[Path]:
+    """Return the files that the services open themselves."""
+    conf = host.path_of("fencepost.conf")
+    named = (read_config_file(str(conf), []) if conf.exists() else {}) | variables
+    options = conninfo_to_dict(settings.database_url or "")
+    paths = (
+        *(path for name, path in named.items() if re.fullmatch(r"FENCEPOST_\w+_FILE", name)),
+        *(str(options[name]) for name in _PUBLIC_FILES if name in options),
+        settings.portal_logo,
+    )
+    files = {Path(each) for each in paths if each.startswith("/")}
+    return {conf, *files} - set(map(host.path_of, _CREDENTIALS))
+
+
+def _warn_of_changed_rules(
+    stored: dict[str, str], settings: Settings, say: Callable[[str], object]
+) -> None:
+    for rule in _SHARED_RULES:
+        name, new = _setting_of(rule), str(int(getattr(settings, rule)))
+        if (old := stored.get(name, new)) != new:
+            say(f"Warning: this changes {name} from {old} to {new}, for all machines.")
 
 
 def _setting_of(file: str) -> str:

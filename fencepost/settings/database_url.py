@@ -18,11 +18,11 @@ _AS_COPIED_PATTERN: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _URL_PATTERN: Final = re.compile(
-    r"""(?:jdbc:)? (?P<scheme>postgres(?:ql)?|postgis|pgsql|psql|timescale(?:gis)?) (?:\+\w+)? ://
+    r"""(?P<scheme>postgres(?:ql)?|postgis|pgsql|psql|timescale(?:gis)?) (?:\+\w+)? ://
         (?=.) (?P<address>(?:[^@/]*@)?[^?]*) (?:\?(?P<query>.*))?""",
     re.VERBOSE | re.DOTALL,
 )
-_OF_THE_APPLICATION: Final = {"schema", "currentSchema", "schema_search_path", "encoding"}
+_OF_THE_APPLICATION: Final = {"schema", "schema_search_path", "encoding"}
 """These say nothing about how to connect. FENCEPOST_SCHEMA alone chooses our schema."""
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _TRANSLATIONS: Final = {
@@ -55,12 +55,16 @@ def parse_database_url(text: str) -> str:
 def _translate_query(query: str) -> list[str]:
     """Return libpq's parameters. One about TLS or pooling is refused rather than dropped."""
     parameters = [
-        (unquote(each.partition("=")[0]), _TRANSLATIONS.get(each, each))
+        (unquote(each.partition("=")[0]), _translate_parameter(each))
         for each in query.split("&")
         if each
     ]
     names = {name for name, _ in parameters}
     known = {option.keyword.decode() for option in Conninfo.get_defaults()}
+    if any("?" in each for name, each in parameters if name in _OF_THE_APPLICATION):
+        raise ValueError("has a second ?; write & between its parameters")
+    if "sslmode" in names and any(name == "ssl" and "sslmode" in each for name, each in parameters):
+        raise ValueError("has both sslmode and ssl; remove ssl")
     if {"schema", "sslcert"} <= names and "sslkey" not in names:  # Prisma's name for the authority
         known.discard("sslcert")
     foreign = sorted(names - known - _OF_THE_APPLICATION - {"ssl", "requiressl"})
@@ -69,6 +73,13 @@ def _translate_query(query: str) -> list[str]:
         pooler = _POOLER_ADVICE * bool({"pgbouncer", "supa"}.intersection(foreign))
         raise ValueError(f"has parameters to remove: {', '.join(foreign)}{tls}{pooler}")
     return [each for name, each in parameters if name not in _OF_THE_APPLICATION]
+
+
+def _translate_parameter(parameter: str) -> str:
+    name, _, value = parameter.partition("=")
+    if name == "options":  # frameworks leave = as it is, and write a space as +
+        return "options=" + re.sub(r"(?<=-c)\+|\+(?=-[c-])", "%20", value.replace("=", "%3D"))
+    return _TRANSLATIONS.get(parameter, parameter)
 
 
 def _require_readable(url: str) -> None:

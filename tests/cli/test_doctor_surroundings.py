@@ -87,6 +87,12 @@ def test_replica_that_is_unreachable_or_no_standby_is_a_warning(
         assert found.startswith(f"warning  replica: exports are read from the primary: {why}")
 
 
+def test_read_only_database_is_a_problem(fencepost, owner):
+    owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET default_transaction_read_only = on')
+    assert "it is read-only" in fencepost.run_quietly("doctor", status=1).stdout
+    owner.execute(f'ALTER DATABASE "{owner.info.dbname}" RESET default_transaction_read_only')
+
+
 def fail(conn: Connection[Any], error: str, status: int | None = None) -> None:
     """Fail a new subscription's first attempt with this error and status."""
     ids = make_deliveries(conn, make_subscription(conn, name=f"to {error}"))

@@ -99,21 +99,9 @@ def test_it_is_killed_at_each_step_and_replaces_nothing(tmp_path, empty_url):
         assert files.items() <= read_files(tmp_path).items()
         files = read_files(tmp_path)
     steps = [line.split()[0] for line in (tmp_path / "seen").read_text().splitlines() if line]
-    assert steps[:14] == [
-        *(
-            "Create",
-            "Add",
-            "Create",
-            "Write",
-            "Write",
-            "Write",
-            "Write",
-            "Link",
-            "Install",
-            "Migrate",
-        ),
-        *("Write", "Create", "Start", "Run"),
-    ]
+    assert " ".join(steps[:14]) == (
+        "Create Add Create Write Write Write Write Link Install Migrate Write Create Start Run"
+    )
     assert_is_running(host, done)
     assert read_files(tmp_path) == files
     assert {name: mode for name, (_, mode) in files.items()} == {
@@ -265,6 +253,7 @@ def test_a_wrong_url_leaves_nothing_behind(host, url, says):
         ("wrong", "FENCEPOST_CONCURRENCY: must be"),
         ("private program", "chmod a+rX"),
         ("private settings", "fencepost.conf, so nothing was changed"),
+        ("private logo", "logo.svg, so nothing was changed"),
     ],
 )
 def test_it_refuses_before_it_changes_anything(tmp_path, empty_url, flags, fault, says):
@@ -278,7 +267,8 @@ def test_it_refuses_before_it_changes_anything(tmp_path, empty_url, flags, fault
 """
     host = Host(tmp_path, patch, "systemd 247" if fault == "old systemd" else "systemd 252")
     settings = {"misspelt": "FENCEPOST_CONCURENCY=4", "wrong": "FENCEPOST_CONCURRENCY=many"}
-    host.write(conf=settings.get(fault, ""))
+    settings["private logo"] = f"FENCEPOST_PORTAL_LOGO={host.folder}/logo.svg"
+    host.write(conf=settings.get(fault, ""), **{"logo.svg": "<svg/>"})
     if fault == "private settings":
         (host.folder / "fencepost.conf").chmod(0o640)
     files = read_files(tmp_path)
@@ -308,11 +298,18 @@ def test_a_second_machine_keeps_what_the_database_stores(host, db_url, records, 
     records.conn.execute(
         """UPDATE webhook_workers SET conventions = '{"header_prefix": "Acme-"}'"""
     )
+    records.conn.execute("UPDATE webhook_retention SET keep = '365 days'")
     host.write(**keys)
     done = host.setup(db_url, "--environment", "production")
+    assert "FENCEPOST_RETENTION_DAYS=365" in host.read("fencepost.conf")
+    assert "this changes" not in done.stderr
     assert records.conn.execute(rules).fetchone() == (True, 999_999)
     assert "FENCEPOST_HEADER_PREFIX=Acme-" in host.read("fencepost.conf")
     assert "fencepost.conf, environment, secret-key" in done.stderr
+
+    records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = 5000")
+    warning = "this changes FENCEPOST_MAX_PAYLOAD_BYTES from 5000 to 999999"
+    assert warning in host.run("setup", "--dry-run").stderr
 
 
 def test_it_starts_nothing_that_was_disabled(host, empty_url):

@@ -13,7 +13,7 @@ import sqlmodel
 from django.utils.functional import lazystr
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import defer, load_only
+from sqlalchemy.orm import aliased, defer, load_only
 from typing_extensions import TypedDict
 
 from fencepost import InvalidInputError, apublish
@@ -235,6 +235,49 @@ def test_columns_that_a_flush_has_expired_are_sent(session, options, expected):
     assert sent(Plain(order)) == {"data": expected}
 
 
+@pytest.mark.parametrize("expire", ["flush", "commit"])
+def test_change_to_an_expired_column_is_sent_and_kept(session, expire):
+    session.add(order := Order(total=sqlmodel.literal(1) + 1))
+    getattr(session, expire)()
+    order.total = 9
+    assert sent(order) == {"id": 1, "total": 9, "note": "private", "version": 1}
+    session.commit()
+    assert order.total == 9
+
+
+def test_column_that_a_query_left_out_stays_out_when_a_flush_changes_it(session, caplog):
+    session.add_all([Order(), Bill(amount=1)])
+    session.commit()
+    session.expunge_all()
+    other = aliased(Order)
+    query = sqlmodel.select(other, Bill).join(Bill, Bill.id == other.id)
+    order, _ = session.exec(query.options(defer(other.note), load_only(Bill.id))).one()
+    order.note = Order.note + "!"
+    session.flush()
+    assert sent(order) == {"id": 1, "total": 1, "version": 7}
+    assert "published without note," in caplog.text
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_row_that_cannot_be_loaded_leaves_its_transaction_alone(superuser_url, driver, caplog):
+    async def change_and_encode():
+        engine = create_async_engine(superuser_url.replace("postgresql:", f"postgresql+{driver}:"))
+        async with AsyncSession(engine) as session:
+            await (await session.connection()).run_sync(Order.__table__.create)
+            session.add(order := Order())
+            await session.flush()
+            order.total = 2
+            await session.flush()
+            session.add(Order())
+            assert sent(order) == {"id": 1, "total": 2, "note": "private"}
+            await session.commit()
+            assert sorted(await session.scalars(sqlmodel.select(Order.total))) == [1, 2]
+        await engine.dispose()
+
+    asyncio.run(change_and_encode())
+    assert "published without version" in caplog.text
+
+
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 @pytest.mark.parametrize("expire", ["flush", "commit"])
 def test_rows_of_an_asynchronous_session_are_loaded(
@@ -244,8 +287,10 @@ def test_rows_of_an_asynchronous_session_are_loaded(
         engine = create_async_engine(superuser_url.replace("postgresql:", f"postgresql+{driver}:"))
         async with AsyncSession(engine) as session:
             await (await session.connection()).run_sync(Order.__table__.create)
-            session.add(order := Order())
+            session.add(Order())
             await session.flush()
+            session.expunge_all()
+            order = await session.get(Order, 1, options=[defer(Order.note)])
             order.total = Order.total + 1
             await getattr(session, expire)()
             await apublish(session, "order.changed", order, producer=Producer(keyring))
@@ -257,7 +302,7 @@ def test_rows_of_an_asynchronous_session_are_loaded(
     body = keyring.unseal_payload(
         sealed, event_id=id_, content_type=JSON_CONTENT_TYPE, event_type="order.changed"
     )
-    assert json.loads(body) == {"id": 1, "total": 2, "note": "private", "version": 7}
+    assert json.loads(body) == {"id": 1, "total": 2, "version": 7}
 
 
 def test_pydantic_dataclass_may_hold_a_msgspec_struct():

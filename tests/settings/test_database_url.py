@@ -29,7 +29,7 @@ def test_what_libpq_reads_stays_as_it_is(url):
     [
         *((f"{scheme}://{REST}", "") for scheme in ("postgresql+psycopg", "postgis", "psql")),
         *((each, "") for each in (f'"{URL}"', f"psql '{URL}'", f'export DATABASE_URL="{URL}"')),
-        (f"jdbc:{URL}?currentSchema=shop", ""),
+        (f"{URL}?options=-c+timezone=utc+-cjit=off", "?options=-c%20timezone%3Dutc%20-cjit%3Doff"),
         (f"{URL}?schema=public", ""),
         (f"{URL}?encoding=unicode&connect_timeout=9", "?connect_timeout=9"),
         (f"postgresql+asyncpg://{REST}?ssl=verify-full", "?sslmode=verify-full"),
@@ -47,6 +47,8 @@ def test_what_frameworks_write_is_translated(given, query):
         (f"{URL}?pool=5", "to remove: pool$"),
         (f"{URL}?sslaccept=strict", "to remove: sslaccept; .*verify-full"),
         (f"{URL}?schema=public&sslcert=ca.pem", "to remove: sslcert; .*sslrootcert"),
+        (f"{URL}?schema=public?sslmode=require", "a second"),
+        (f"{URL}?sslmode=verify-full&ssl=1", "remove ssl$"),
         (f"{URL}?sslmode=required", "as its sslmode"),
         (f"{URL}?ssl=maybe", "cannot be read"),
         ("postgresql://me:1/2?hunter2=x@db/app", "cannot be read"),

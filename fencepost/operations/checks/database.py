@@ -108,6 +108,12 @@ def check_primary_and_standbys(
             "this is a standby, which is read-only",
             "name every server in FENCEPOST_DATABASE_URL, and add target_session_attrs=read-write",
         )
+    elif replication.is_read_only:
+        yield problem(
+            "database",
+            "it is read-only, so workers can neither send nor record outcomes",
+            "turn off default_transaction_read_only; some providers set it when the disk is full",
+        )
     if replication.waits_for and not replication.standbys:
         yield problem(
             "replication",

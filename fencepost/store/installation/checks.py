@@ -128,6 +128,7 @@ class StandbyReplicationStatus:
     """The server's role, ``synchronous_standby_names`` and number of connected standbys."""
 
     is_standby: bool
+    is_read_only: bool
     waits_for: str
     standbys: int
 

@@ -99,6 +99,7 @@ SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead,
 -- Any role can count the standbys, even without the right to see their details.
 -- A fleet's nodes also replicate, but are not standbys, so they are excluded.
 SELECT pg_is_in_recovery() AS is_standby,
+       (SELECT reset_val::boolean FROM pg_settings WHERE name = 'default_transaction_read_only') AS is_read_only,
        current_setting('synchronous_standby_names') AS waits_for,
        (SELECT count(*) FROM pg_stat_replication s
          WHERE NOT EXISTS (SELECT FROM pg_replication_slots r

@@ -42,7 +42,7 @@ def read_stored_settings(conn: Connection[Any], schema: str) -> dict[str, str]:
     """Return the settings that a migration or the latest worker has stored."""
     conn.execute(sql.SQL("SET search_path = {}").format(sql.Identifier(schema)))
     stored: dict[str, object] = {}
-    for query in (_SQL.read_publish_settings, _SQL.read_latest_conventions):
+    for query in (_SQL.read_publish_settings, _SQL.read_retention, _SQL.read_latest_conventions):
         # The schema may be old, or restored without its grants.
         with suppress(errors.UndefinedTable, errors.UndefinedColumn, errors.InsufficientPrivilege):
             stored |= fetch_value(conn, query) or {}
