@@ -21,6 +21,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.store.connection_budget import is_limit_reached
 from fencepost.store.connection_slots import ConnectionSlots
 from fencepost.store.connections import (
     STATEMENT_TIMEOUT,
@@ -230,6 +231,8 @@ class ReconnectingDbConnection:
         self._refused_at = -math.inf
         self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``force_index_scans``."""
+        self.is_shut_out = False
+        """Whether it has no connection, and the database allows no more."""
         self.opened = 0
         """Counts the first connect and each reconnect. Steps detect an outage by a new count."""
 
@@ -287,7 +290,8 @@ class ReconnectingDbConnection:
             return conn, False
         try:
             return self._connect(), True
-        except DatabaseUnavailableError:
+        except DatabaseUnavailableError as error:
+            self.is_shut_out = is_limit_reached(error) and not (self._idle or self._borrowers)
             # At the server's connection limit, the connections that are open still work.
             if conn := self._take_idle_connection(_WAIT_AFTER_REFUSAL_SECONDS):
                 self._refused_at = time.monotonic()
@@ -306,6 +310,7 @@ class ReconnectingDbConnection:
             if not self._is_connected:
                 self.opened += 1
             self._is_connected = True
+            self.is_shut_out = False
         return conn
 
     def _put_back_connection(self, conn: Connection[Any]) -> None:

@@ -103,6 +103,7 @@ class Worker:
         self._rng = random.SystemRandom()
         self._connections: list[ReconnectingDbConnection] = []
         self._send_db = self._make_step_connection("send", prefers_indexes=True, sends=True)
+        self._fan_out_db = self._make_step_connection("fanout", prefers_indexes=True, sends=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
         self._relay_db = self._make_step_connection("relay", prefers_indexes=True, patience=0.01)
         self._idle_detector = IdleDetector(
@@ -335,7 +336,7 @@ class Worker:
     def _make_fan_out_loop(
         self, keyring: Keyring, *, on_unchecked: Callable[[], None]
     ) -> StepLoopThread:
-        db = self._make_step_connection("fanout", prefers_indexes=True, sends=True)
+        db = self._fan_out_db
         listener: NotifyListener
         idle_wait = OutboxPollScheduler(
             is_listening=lambda: listener.is_notify_working,
@@ -572,10 +573,13 @@ class Worker:
         )
 
     def _describe_trouble(self) -> str | None:
-        key_errors = (ring.kms_load_error for ring in self._keyrings)
-        why = self._outcome_writer.explain_delay(OUTCOME_WRITE_GRACE_SECONDS)
-        unrecorded = why and f"{CANNOT_RECORD_OUTCOMES}: {why}"
-        return self._jobs.wrong_environment or unrecorded or next(filter(None, key_errors), None)
+        if self._jobs.wrong_environment:
+            return self._jobs.wrong_environment
+        if why := self._outcome_writer.explain_delay(OUTCOME_WRITE_GRACE_SECONDS):
+            return f"{CANNOT_RECORD_OUTCOMES}: {why}"
+        if self._send_db.is_shut_out or self._fan_out_db.is_shut_out:
+            return "the database has no connection left for it; close some of the application's"
+        return next(filter(None, (ring.kms_load_error for ring in self._keyrings)), None)
 
     def _status_line(self) -> str:
         """Return the line of ``systemctl status``, with the first reason for waiting."""

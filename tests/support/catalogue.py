@@ -182,6 +182,7 @@ FAULTS: Final = read("""
   dashboard/api/outage: a read that takes too long is stopped with advice
 23 has no connection left | a limit of four; none, before and during traffic; a worker that starts before its database
   system/chaos/shortages: a running worker delivers with no connections left
+  system/chaos/shortages: status reports a worker that gets no connection for sending
   system/chaos/shortages: status and doctor report outcomes that cannot be recorded
   system/chaos/shortages: a worker that gets too few connections waits for them
   system/chaos/outage: a worker that starts before its database waits for it

@@ -77,6 +77,25 @@ def test_a_running_worker_delivers_with_no_connections_left(db, shop, start, ord
     shop.check()
 
 
+@pytest.mark.parametrize("purpose", ["fanout", "send"])
+def test_status_reports_a_worker_that_gets_no_connection_for_sending(db, shop, start, purpose):
+    with shop.receiver() as receiver:
+        start("a", lease_seconds=3)
+        eventually(lambda: len(set(list_worker_connections(db))) == 4)
+        limit_connections(db, 0)
+        db.execute(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND application_name = %s",
+            [f"fencepost worker {purpose}"],
+        )
+        shop.order()
+        eventually(lambda: any(each.trouble for each in DatabaseStatus(db).running_workers))
+        assert DatabaseStatus(db).stoppage == "no_worker"
+        limit_connections(db, -1)
+        receiver.wait_for(1)
+        eventually(lambda: DatabaseStatus(db).stoppage is None)
+
+
 @pytest.mark.parametrize("fault", ["too many connections", "no room today"])
 def test_status_and_doctor_report_outcomes_that_cannot_be_recorded(db, shop, start, fault):
     def answer(_request):
@@ -98,7 +117,7 @@ def test_status_and_doctor_report_outcomes_that_cannot_be_recorded(db, shop, sta
     with shop.receiver(answer):
         start("a", moment="beat", action=hurry, lease_seconds=3)
         shop.order()
-        eventually(lambda: any(each.trouble for each in DatabaseStatus(db).running_workers))
+        eventually(lambda: any(each.cannot_record_outcomes for each in DatabaseStatus(db).workers))
         findings = [each.message for each in check_workers_and_queue(DatabaseStatus(db))]
         assert DatabaseStatus(db).stoppage == "no_worker"
         limit_connections(db, -1)
