@@ -21,32 +21,37 @@ async def encode_where_rows_load(encode: Callable[[], bytes]) -> bytes:
     return encode()
 
 
-def load_expired_columns(row: Any, expired: set[str]) -> None:  # noqa: ANN401
-    """Load what the row's query has not left out, and warn of what stays missing.
+def load_expired_columns(row: Any, fields: set[str]) -> None:  # noqa: ANN401
+    """Load the expired fields that the row's query has not left out, and warn of the others.
 
     Raises ValueError if the whole row has expired and cannot be loaded.
     """
     state = row._sa_instance_state  # noqa: SLF001
+    if not _expired(state) & fields:
+        return
     is_whole_row = state.expired
     # Receivers rely on every column of a row that a synchronous session has committed.
     takes_all = is_whole_row and not state.async_session
-    names = expired if takes_all else expired - _left_out_by_query(state)
-    if names and _can_load(state):
-        with (
-            suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError),
-            state.session.no_autoflush,
-        ):
-            state.session.refresh(row, names)
-    if is_whole_row and names - vars(row).keys():
+    wanted = fields if takes_all else fields - _left_out_by_query(state)
+    with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):
+        for _ in range(2):  # loading flushes, which can expire more
+            if (names := _expired(state) & wanted) and _can_load(state):
+                state.session.refresh(row, names)
+    if is_whole_row and _expired(state) & wanted:
         raise ValueError(
             f"a {type(row).__name__} has expired columns that cannot be loaded here,"
             " so refresh it in its session"
         )
-    if missing := expired - vars(row).keys():
+    if missing := _expired(state) & fields:
         log.warning(
             "A %s is published without %s, which have expired. To send them, refresh them first.",
             type(row).__name__, ", ".join(sorted(missing)),
         )  # fmt: skip
+
+
+def _expired(state: Any) -> set[str]:  # noqa: ANN401
+    """A column that has been set again is still listed, and a refresh would undo that change."""
+    return set(state.expired_attributes - state.dict.keys())
 
 
 def _can_load(state: Any) -> bool:  # noqa: ANN401
@@ -56,7 +61,10 @@ def _can_load(state: Any) -> bool:  # noqa: ANN401
 
 
 def _left_out_by_query(state: Any) -> set[str]:  # noqa: ANN401
-    """Return the columns that ``defer`` or ``load_only`` left out. A row forgets that on expiry."""
+    """Return the columns that ``defer`` or ``load_only`` left out.
+
+    ``callables`` has them until they expire, and ``load_options`` only of the row's first query.
+    """
     is_deferred: dict[str, bool] = {}
     for option in state.load_options:
         for rule in getattr(option, "context", None) or (option,):
@@ -68,4 +76,4 @@ def _left_out_by_query(state: Any) -> set[str]:  # noqa: ANN401
                 is_deferred[getattr(column, "key", "*")] = strategy["deferred"]
     by_default = is_deferred.get("*", False)
     columns = (name for name, it in state.mapper.columns.items() if not it.primary_key)
-    return {name for name in columns if is_deferred.get(name, by_default)}
+    return {*state.callables, *(name for name in columns if is_deferred.get(name, by_default))}

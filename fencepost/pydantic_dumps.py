@@ -105,9 +105,8 @@ def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
     # SQLModel also runs on Pydantic 1, which has other names.
     declared = getattr(kind, "model_fields" if hasattr(kind, "model_fields") else "__fields__", {})
     names = {name for name, it in declared.items() if not getattr(it, "field_info", it).exclude}
-    state = getattr(value, "_sa_instance_state", None)
-    if state and (expired := (names & state.expired_attributes) - vars(value).keys()):
-        load_expired_columns(value, expired)
+    if hasattr(value, "_sa_instance_state"):
+        load_expired_columns(value, names)
     return [
         *(each for name, each in vars(value).items() if name in names),
         *(getattr(value, name) for name in getattr(kind, "model_computed_fields", ())),

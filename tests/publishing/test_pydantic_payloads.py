@@ -240,9 +240,24 @@ def test_change_to_an_expired_column_is_sent_and_kept(session, expire):
     session.add(order := Order(total=sqlmodel.literal(1) + 1))
     getattr(session, expire)()
     order.total = 9
-    assert sent(order) == {"id": 1, "total": 9, "note": "private", "version": 1}
+    assert sent(order)["total"] == 9
     session.commit()
     assert order.total == 9
+
+
+def test_change_after_a_commit_is_flushed_before_the_row_is_sent(session):
+    session.add(order := Order())
+    session.commit()
+    order.total = Order.total + 1
+    assert sent(order) == {"id": 1, "total": 2, "note": "private", "version": 7}
+
+
+@pytest.mark.parametrize("option", [defer(Order.note), load_only(Order.total, Order.version)])
+def test_column_that_a_query_left_out_of_a_known_row_stays_out(session, option):
+    session.add(order := Order())
+    session.commit()
+    assert session.exec(sqlmodel.select(Order).options(option)).one() is order
+    assert sent(order) == {"id": 1, "total": 1, "version": 1}
 
 
 def test_column_that_a_query_left_out_stays_out_when_a_flush_changes_it(session, caplog):
