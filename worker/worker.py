@@ -577,7 +577,7 @@ class Worker:
             return self._jobs.wrong_environment
         if why := self._outcome_writer.explain_delay(OUTCOME_WRITE_GRACE_SECONDS):
             return f"{CANNOT_RECORD_OUTCOMES}: {why}"
-        if self._send_db.is_shut_out or self._fan_out_db.is_shut_out:
+        if any(db.is_shut_out for db in (self._send_db, self._fan_out_db, self._upkeep_db)):
             return "the database has no connection left for it; close some of the application's"
         return next(filter(None, (ring.kms_load_error for ring in self._keyrings)), None)
 

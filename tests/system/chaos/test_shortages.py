@@ -77,7 +77,7 @@ def test_a_running_worker_delivers_with_no_connections_left(db, shop, start, ord
     shop.check()
 
 
-@pytest.mark.parametrize("purpose", ["fanout", "send"])
+@pytest.mark.parametrize("purpose", ["fanout", "send", "upkeep"])
 def test_status_reports_a_worker_that_gets_no_connection_for_sending(db, shop, start, purpose):
     with shop.receiver() as receiver:
         start("a", lease_seconds=3)
