@@ -294,7 +294,7 @@ def _denial_reason(actor: Actor, required_role: str | None, path_tenant: str | N
 
 def _scopes_allowing_route() -> set[str]:
     """Return the scopes that allow this route. A token with scopes needs any one of them."""
-    if request.endpoint == "api.create_portal_link":
+    if request.endpoint in {"api.create_portal_link", "api.end_portal_sessions"}:
         return {_required_token_scope(), PORTAL_LINKS_SCOPE}
     return {_required_token_scope()}
 

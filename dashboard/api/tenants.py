@@ -13,6 +13,7 @@ from fencepost.dashboard.api.responses import (
     AcceptedResponse,
     CreatedResponse,
     ListResponse,
+    NoContentResponse,
     decode_pagination_cursors,
     location_header,
     paginated_response,
@@ -147,10 +148,18 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")
 @requires_role("admin")
 @accepts_json_body(shapes.PortalUser)
-def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
-    """End the portal sessions and unused links of a tenant, or of one of its users."""
-    record, _ = ops.tenants.end_portal_sessions(ctx, tenant, user=body.get("user"))
-    return _tenant_response(record)
+def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant | NoContentResponse:
+    """End the portal sessions and unused links of a tenant, or of one of its users.
+
+    Call this when a person logs out of your application. A token that has the scope `portal-links`
+    but not `tenants` gets an empty response, whether or not the tenant exists.
+    """
+    user = body.get("user")
+    if g.actor.scopes is not None and "tenants" not in g.actor.scopes:
+        ops.tenants.end_portal_sessions(ctx, tenant, user=user, must_exist=False)
+        return "", 204
+    ops.tenants.end_portal_sessions(ctx, tenant, user=user)
+    return _tenant_response(ops.tenants.read_tenant(ctx, tenant))
 
 
 def _tenant_response(tenant: Tenant) -> shapes.Tenant:

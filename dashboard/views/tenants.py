@@ -294,7 +294,7 @@ def create_portal_link(tenant: str) -> Response:
 @requires_role("admin")
 def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
-    _, ended = ops.tenants.end_portal_sessions(ctx, tenant)
+    ended = ops.tenants.end_portal_sessions(ctx, tenant)
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
 
 

@@ -80,3 +80,10 @@ def pay_invoice(customer: str) -> Response:
         payload = {"type": "invoice.paid", "invoice": number, "amount": amount, "currency": "EUR"}
         publish(conn, "invoice.paid", payload, tenant=customer, refs={"invoice": number})
     return redirect(url_for("webhooks", customer=customer), 303)
+
+
+@app.post("/<customer>/logout")
+def logout(customer: str) -> str:
+    """Log the user out of the portal too. Otherwise it stays open in this browser."""
+    fencepost.tenants.end_sessions(customer, user=find(customer)["user"])
+    return '<link rel="icon" href="data:,"><p>You are logged out. <a href="/">Log in</a>'

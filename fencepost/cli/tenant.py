@@ -318,7 +318,7 @@ def link(tenant: str, **terms: object) -> None:
 def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
     with open_session() as db:
-        _, ended_count = ops.tenants.end_portal_sessions(db, tenant, user=user)
+        ended_count = ops.tenants.end_portal_sessions(db, tenant, user=user)
     click.echo(f"Sessions and unused links ended: {ended_count}.")
 
 

@@ -142,12 +142,12 @@ class ApiConnection:
         )
 
     def post(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
-        """POST the fields that are not None."""
+        """POST the fields that are not None. A response without a body gives an empty object."""
+        response = self.send_with_retries(
+            "POST", _build_api_path(segments), **_post_body_and_headers(fields)
+        )
         return cast(
-            "ResponseT",
-            self.send_with_retries(
-                "POST", _build_api_path(segments), **_post_body_and_headers(fields)
-            ).json(),
+            "ResponseT", {} if response.status_code == HTTPStatus.NO_CONTENT else response.json()
         )
 
     def create(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:

@@ -610,7 +610,10 @@ class Tenants(_ApiResourceBase):
         )
 
     def end_sessions(self, tenant: OwnId, **who: Unpack[shapes.PortalUser]) -> shapes.Tenant:
-        """End the portal sessions and unused links of the tenant, or of one ``user``."""
+        """End the portal sessions and unused links of the tenant, or of one ``user``.
+
+        The result is empty for a token that has the scope ``portal-links`` but not ``tenants``.
+        """
         return self._api.post(
             shapes.Tenant, *self._url_path_segments(tenant), "end-sessions", **who
         )

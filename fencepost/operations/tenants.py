@@ -66,13 +66,14 @@ def make_portal_link(
 
 
 def end_portal_sessions(
-    ctx: OperationContext, id_: str, *, user: str | None = None
-) -> tuple[Tenant, int]:
-    """End a tenant's or its user's sessions and unused links. Return it, and how many ended."""
+    ctx: OperationContext, id_: str, *, user: str | None = None, must_exist: bool = True
+) -> int:
+    """End a tenant's or its user's sessions and unused links. Return how many ended."""
     asked = {"user": user}
     with ctx.audited_transaction("tenant.end_sessions", id_, request_params=asked) as (conn, actor):
-        tenant = tenants.get_tenant(conn, id_)
-        return tenant, identities.end_portal_sessions(conn, id_, user=user, actor=actor)
+        if must_exist:
+            tenants.get_tenant(conn, id_)
+        return identities.end_portal_sessions(conn, id_, user=user, actor=actor)
 
 
 def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1) -> Tenant:

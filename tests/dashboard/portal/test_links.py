@@ -20,13 +20,27 @@ def api(app, records):
     return Api(app.test_client(), {"admin": records.token("admin", scopes=["portal-links"])})
 
 
-def test_portal_links_scope_allows_only_creating_links(api):
+def test_portal_links_scope_allows_only_logging_in_and_out(api):
     api.post("/tenants/acme/portal-link", json={"user": "u7"})
     for method, path in (
-        ("GET", "/tenants"), ("DELETE", "/tenants/acme"), ("POST", "/tenants/acme/end-sessions"),
+        ("GET", "/tenants"), ("DELETE", "/tenants/acme"), ("POST", "/tenants/acme/pause"),
         ("POST", "/tokens"), ("GET", "/subscriptions"), ("GET", "/events"),
     ):  # fmt: skip
         api.call(method, path, status=403)
+
+
+def test_portal_links_scope_logs_out_and_learns_nothing_about_the_tenant(app, api, records):
+    kim, lee = (portal_client(app, records, user=user) for user in ("7", "8"))
+    unused = api.post("/tenants/41/portal-link", json={"user": "7"})["url"]
+    for tenant in ("acme", "41", "unknown"):
+        path = f"/tenants/{tenant}/end-sessions"
+        assert api.call("POST", path, json={"user": "7"}, status=204).data == b""
+    assert [each.get("/portal/events").status_code for each in (kim, lee)] == [401, 200]
+    assert lee.get(unused).status_code == 410
+
+    wide = Api(api.client, {"admin": records.token("admin", scopes=["portal-links", "tenants"])})
+    assert wide.post("/tenants/41/end-sessions")["state"] == "active"
+    wide.post("/tenants/unknown/end-sessions", status=404)
 
 
 @pytest.mark.parametrize(
