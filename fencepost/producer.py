@@ -172,9 +172,11 @@ class Producer:
         events.check_content_type(event.content_type)
         if event.idempotency_key is not None:
             events.check_idempotency_key(event.idempotency_key)
-        return events.check_payload(
+        document = events.check_payload(
             event.payload, event.content_type, max_bytes=self.max_payload_bytes
         )
+        self.catalogue.check_for_tests(event)
+        return document
 
     @property
     def needs_keys(self) -> bool:

@@ -9,11 +9,13 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost import connections
+from fencepost.catalogue.json_schemas import PayloadSchema, compile_schema
 from fencepost.connections.on_django import IGNORE_TEST_ATOMIC_ENV_VAR
 from fencepost.encryption.keyring import TEST_KEYS, TEST_KEYS_ADVICE, Keyring
 from fencepost.encryption.references import unseal_refs
@@ -30,6 +32,7 @@ from fencepost.publish import _qualify_sql_with_schema
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, decrypt_payload_and_refs
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.publishing import testing as store
+from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from fencepost.store.queries import load_named_statements
 
 __all__ = ["KEYS", "PublishedEvent", "apublished", "install", "published", "reset"]
@@ -55,7 +58,12 @@ class PublishedEvent(_TypeAndPayload):
     subscription: UUID | None = None
 
 
-def install(connection: connections.AnyConnection, *, strict: bool = False) -> None:
+def install(
+    connection: connections.AnyConnection,
+    *,
+    strict: bool = False,
+    event_types: str | os.PathLike[str] | Mapping[str, Any] | None = None,
+) -> None:
     """Create Fencepost's schema in a test database and set test keys for this process.
 
     The schema is committed on a separate connection. Call this once per process, before publishing.
@@ -67,11 +75,16 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
             Its login must be able to create roles.
         strict: Do not count the transaction that Django's ``TestCase`` wraps around a test, so that
             code without ``atomic()`` raises NotInTransactionError, as it would when served.
+        event_types: A file that ``fencepost event-type import`` reads, or its parsed content.
+            ``publish`` then refuses any payload that does not match its type's schema. Nothing
+            is stored.
 
     Raises:
+        InvalidInputError: The event types cannot be read.
         SchemaError: The schema could not be created.
     """
     url = connections.connection_string(connection)
+    JsonSchemaCache.of_tests = {} if event_types is None else _read_schemas(event_types)
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
     os.environ[IGNORE_TEST_ATOMIC_ENV_VAR] = "1" if strict else ""
@@ -81,6 +94,19 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
         raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
     create = store.install_outbox if settings.outbox else store.migrate_test_database
     create(url, settings.schema)
+
+
+def _read_schemas(source: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, PayloadSchema]:
+    if find_spec("yaml") is None:
+        raise SchemaError("Reading event types needs: pip install 'fencepost[server]'")
+    from fencepost.catalogue.importing import parse_event_types_file  # noqa: PLC0415
+
+    if isinstance(source, Mapping):
+        contents = parse_event_types_file(json.dumps(source).encode())
+    else:
+        contents = parse_event_types_file(Path(source).read_bytes(), path=Path(source))
+    schemas = ((name, fields["schema"]) for name, fields in contents.types.items())
+    return {name: compile_schema(schema) for name, schema in schemas if schema is not None}
 
 
 def reset(connection: connections.AnyConnection) -> None:

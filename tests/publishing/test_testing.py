@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 
@@ -11,9 +12,11 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from conftest import Environ
-from fencepost import testing
+from fencepost import publish, testing
+from fencepost.errors import PayloadMismatchError
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.producer import _producer_of_this_process
+from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from support import libraries
 
 pytestmark = pytest.mark.slow
@@ -54,5 +57,27 @@ def test_published_lists_the_events_from_every_library(
                 libraries.LIBRARIES
             )
         assert asyncio.run(in_async_session(empty_url)) == [("a.b", b"\0")]
+    finally:
+        _producer_of_this_process.cache_clear()
+
+
+@pytest.mark.parametrize("is_file", [True, False])
+@pytest.mark.parametrize("outbox", [False, True])
+def test_payloads_are_checked_against_the_applications_types(
+    empty_url, environ, monkeypatch, tmp_path, is_file, outbox
+):
+    for name, value in environ(outbox=outbox).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(JsonSchemaCache, "of_tests", {})
+    types = {"event_types": [{"name": "a.b", "schema": {"required": ["n"]}}, {"name": "a.c"}]}
+    (file := tmp_path / "events.json").write_text(json.dumps(types))
+    try:
+        with psycopg.connect(empty_url) as conn:
+            testing.install(conn, event_types=file if is_file else types)
+            with pytest.raises(PayloadMismatchError, match=r"schema of a\.b"):
+                publish(conn, "a.b", {"m": 1})
+            publish(conn, "a.b", {"n": 1})
+            publish(conn, "a.c", {})
+            assert testing.published(conn) == [("a.b", {"n": 1}), ("a.c", {})]
     finally:
         _producer_of_this_process.cache_clear()

@@ -45,6 +45,14 @@ class JsonSchemaCache:
     # the dashboard creates a producer for each request.
     validators: ClassVar[dict[tuple[str | None, str | None], PayloadSchema | None]] = {}
 
+    of_tests: ClassVar[dict[str, PayloadSchema]] = {}
+    """The schemas that ``testing.install`` enforces in this process, by event type."""
+
+    def check_for_tests(self, event: _Event) -> None:
+        """Raise PayloadMismatchError if the payload violates a schema that tests enforce."""
+        if validator := self.of_tests.get(event.event_type):
+            self._refuse_if_mismatched(event, validator)
+
     def has_expired(self, now: int) -> bool:
         """Return whether it is time to ``refresh``."""
         if self.read_at is None:
