@@ -21,7 +21,7 @@ _SETTINGS_BY_HEADING: Final = {
     " dashboard_processes notice",
     "E-mail": "smtp_url mail_from alert_emails",
     "Portal": "public_url portal_origins portal_name portal_logo portal_accent portal_page"
-    " portal_only public_docs tenant_max_endpoints tenant_replays_per_hour",
+    " portal_listen_help portal_only public_docs tenant_max_endpoints tenant_replays_per_hour",
     "Where requests may go": "allow_http allow_networks tenant_allow_networks outgoing_proxy"
     " outgoing_proxy_resolves outgoing_proxy_bypass legacy_ciphers",
     "Storage": "retention_days dead_letter_retention_days audit_retention_days keep_responses"

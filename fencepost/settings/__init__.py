@@ -461,6 +461,12 @@ class Settings:
         " for the tenant's id",
         default="",
     )
+    portal_listen_help: str = declare_setting(
+        read.parse_base_url,
+        "The address of your page that tells customers how to install `fencepost listen`",
+        default="",
+        shown="none: their documentation leaves that command out",
+    )
     smtp_url: str | None = declare_setting(
         read.parse_smtp_url,
         "The mail server, as `smtp://user:password@host:587` (STARTTLS) or `smtps://…:465`",

@@ -324,3 +324,9 @@ def test_custom_signature_snippet_verifies_the_configured_format(
     is_old_accepted = str(how.content == "body").lower()
     cases = [case(), case("other"), case(""), case(body="Zoe"), case(age=310)]
     assert verify(cases) == ["true", "false", "false", "false", is_old_accepted]
+
+
+@pytest.mark.parametrize("address", ["", "https://example.test/cli"])
+def test_listening_is_advised_only_with_a_way_to_get_the_program(make_app, records, address):
+    page = portal_client(make_app(portal_listen_help=address), records).get("/portal/docs").text
+    assert ("fencepost listen" in page) == (f'href="{address}"' in page) == bool(address)

@@ -117,6 +117,7 @@ def six_steps(frame, records, publish, details):
         line = frame.get_by_test_id("line").filter(has_text="invoice.paid").first
         tab_to(frame, line.locator("summary"))
         frame.page.keyboard.press("Enter")
+        expect(line.locator(".headers > summary").first).to_have_css("display", "list-item")
         follow(frame, line.get_by_role("link", name=details))
         shows("explanation", re.compile("your server answered 404", re.IGNORECASE))
         shows("answer", "No such route")
@@ -165,6 +166,12 @@ def test_customer_adds_an_endpoint_and_replays_in_a_cross_site_frame(
     eventually(lambda: frame.evaluate("Math.abs(document.body.offsetHeight - innerHeight) <= 1"))
     query = "SELECT actor FROM webhook_operator_actions WHERE action ~ 'y.replay' AND tenant = %s"
     assert re.fullmatch(rf"guest {tenant}/u\d+ \(.+ admin\)", records.value(query, tenant))
+
+    page.get_by_role("button", name="Log out").press("Enter")
+    expect(page.get_by_text("You are logged out")).to_be_visible()
+    assert not records.value(
+        "SELECT count(*) FROM webhook_tenant_sessions WHERE tenant = %s", tenant
+    )
 
 
 def test_two_tabs_keep_their_tenants_and_forms_when_sessions_end(strict_page, sender, origin):
