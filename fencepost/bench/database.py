@@ -38,7 +38,7 @@ from fencepost.store.schema import migrate
 
 _INHERITED_ENV_SETTINGS: Final = (
     "CONCURRENCY", "CONNECT_SECONDS", "DEADLINE_SECONDS", "KEEP_RESPONSES", "LEASE_SECONDS",
-    "MAX_IN_FLIGHT_PER_SUBSCRIPTION",
+    "MAX_IN_FLIGHT_PER_SUBSCRIPTION", "CONNECTION_LIMIT",
 )  # fmt: skip
 """Settings inherited from the environment because they affect the results."""
 
