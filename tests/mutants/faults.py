@@ -826,8 +826,8 @@ FAULTS: Final = [
     Fault(
         "each source opens a connection",
         "worker/worker.py",
-        "max(1, budget[name])",
-        "1000",
+        'limit_to(budget["relay"])',
+        "limit_to(1000)",
         ("tests/relay/test_shared_connections.py",),
     ),
     Fault(

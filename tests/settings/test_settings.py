@@ -446,7 +446,7 @@ def test_generated_secret_that_others_can_read_is_rejected(tmp_path: Path, mode:
 
 
 def test_every_setting_is_described_and_its_default_is_legal() -> None:
-    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 88
+    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 89
     for setting in SETTING_DEFINITIONS:
         assert setting.help
         if setting.default:
