@@ -142,7 +142,7 @@ class Line:
     def lose_the_answer_to(self, phrase: str, *, then_cut: bool = False) -> None:
         """Drop the connection after the next statement with ``phrase`` commits, before its result.
 
-        The phrase must be unique to that statement. ``then_cut`` also refuses new connections.
+        The phrase must be unique to that statement. ``then_cut`` also cuts the line.
         """
         self._phrases.append(phrase.encode())
         self._then_cut = then_cut
@@ -189,8 +189,9 @@ class Line:
                 if not lost:
                     client.sendall(piece)
                 elif end == _READY:
-                    self.is_cut = self._then_cut
                     self.severed += lost
+                    if self._then_cut:
+                        self.cut()
                     break
         self._end(client, server)
 
