@@ -117,7 +117,8 @@ def six_steps(frame, records, publish, details):
         line = frame.get_by_test_id("line").filter(has_text="invoice.paid").first
         tab_to(frame, line.locator("summary"))
         frame.page.keyboard.press("Enter")
-        expect(line.locator(".headers > summary").first).to_have_css("display", "list-item")
+        if details == "All attempts":  # only a script loads the attempt into the line
+            expect(line.locator(".headers > summary").first).to_have_css("display", "list-item")
         follow(frame, line.get_by_role("link", name=details))
         shows("explanation", re.compile("your server answered 404", re.IGNORECASE))
         shows("answer", "No such route")
