@@ -33,6 +33,7 @@ UNEXPLAINED_PAUSE_REASON: Final = "paused by an operator"
 """A tenant's default reason. Tenants' views give it in place of one that was not meant for them."""
 
 MAX_TENANT_CONTACTS: Final = 10
+MAX_PORTAL_CONTACTS: Final = 20
 MAX_TENANT_FEATURES: Final = 100
 
 MAX_REPLAY_RATE_PER_SECOND: Final = 1_000_000.0
@@ -238,6 +239,9 @@ class Tenant:
     features: Sequence[str] = field(default=(), hash=False)
     # The sources that may still have rows of a removed tenant.
     awaited_sources: Sequence[str] = field(default=(), hash=False)
+    name: str | None = None
+    # The addresses of those who asked for its notices in the portal. Only operators see them.
+    portal_contacts: Sequence[str] = field(default=(), hash=False)
 
     @property
     def pause_explanation(self) -> str | None:

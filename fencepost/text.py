@@ -137,6 +137,11 @@ def check_single_line_text(value: object, *, field: str, max_length: int) -> str
     return line
 
 
+def tenant_label(id_: str, name: str | None) -> str:
+    """Give a tenant's name and id, as in ``Acme Tools (17)``. Its twin is in conditions.sql."""
+    return f"{name} ({id_})" if name and name != id_ else id_
+
+
 def warn_of_lookalike_tenant(tenant: str | None) -> str | None:
     """Return a warning if a tenant's id has characters that a reader cannot see."""
     if tenant is None:

@@ -283,6 +283,7 @@ def limits() -> str:
         },
         "Tenant": {
             "Contacts": models.MAX_TENANT_CONTACTS,
+            "Portal contacts": models.MAX_PORTAL_CONTACTS,
             "Features": models.MAX_TENANT_FEATURES,
             "Life of a portal link": _time(identities.MAX_PORTAL_LINK_TTL_SECONDS),
         },

@@ -22,7 +22,7 @@ from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.health import mail
 from fencepost.store.health.mail import QueuedMessage
-from fencepost.text import escape_to_one_line
+from fencepost.text import escape_to_one_line, tenant_label
 from fencepost.worker import smtp
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -126,8 +126,9 @@ def compose_email(queued_mail: QueuedMessage, settings: Settings) -> EmailMessag
     shown = most_urgent(queued_mail.items, _MAX_NOTICES_PER_EMAIL)
     headline_item = max(shown, key=urgency)
     subject = escape_to_one_line(headline_item["title"])[:_MAX_SUBJECT_LENGTH]
-    if queued_mail.tenant:  # name the tenant, since one person may be the contact of several
-        subject = f"[{escape_to_one_line(queued_mail.tenant)}] {subject}"
+    account = queued_mail.tenant and tenant_label(queued_mail.tenant, queued_mail.tenant_name)
+    if account:  # one person may be the contact of several
+        subject = f"[{escape_to_one_line(account)}] {subject}"
     if queued_mail.items[1:]:
         subject += f" (and {len(queued_mail.items) - 1} more)"
     message = EmailMessage(SMTP.clone(cte_type="7bit"))
@@ -141,7 +142,7 @@ def compose_email(queued_mail: QueuedMessage, settings: Settings) -> EmailMessag
     message["Auto-Submitted"] = "auto-generated"
     context = {
         "name": name,
-        "account": queued_mail.tenant,
+        "account": account,
         "is_test": queued_mail.is_test,
         "items": shown,
         "more": len(queued_mail.items) - len(shown),

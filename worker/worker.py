@@ -570,6 +570,7 @@ class Worker:
             conventions=self._settings.conventions.non_default_send_settings,
             environment=self._settings.environment,
             failing_jobs=dict(self._jobs.failing),
+            sends_mail=bool(self._settings.smtp_url),
         )
 
     def _describe_trouble(self) -> str | None:

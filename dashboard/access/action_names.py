@@ -12,10 +12,12 @@ _AUDIT_ACTION_NAME_OVERRIDES: Final = {
     "incident.send_missing": "replay.start",
     "mail.add": "mail.test",
     "mail.tests": "mail.test",
+    "own_mail.add": "tenant.mail",
     "practice.subscription": "subscription.add",
     "replay.new": "replay.draft",
     "replay.redraft": "replay.draft",
     "subscription.backfill": "replay.draft",
+    "tenant.stop_mail": "tenant.update",
 }
 _AUDIT_CREATE_VERBS: Final = {
     "events": "publish",

@@ -24,7 +24,7 @@ PORTAL_ROUTE_BY_API_ROUTE: Final[Mapping[str, str]] = {
     "api.list_events": "events.index",
     "api.read_event": "events.show",
     "api.poll_events": "events.show",
-    "api.list_deliveries": "deliveries.index",
+    "api.list_deliveries": "events.index",
     "api.read_delivery": "deliveries.show",
     "api.read_timeline": "deliveries.show",
     "api.read_attempt": "deliveries.show_attempt",

@@ -69,6 +69,7 @@ class Tenant(OrmModelBase):
     __tablename__ = "webhook_tenants"
 
     id: Mapped[str] = mapped_column(primary_key=True)
+    name: Mapped[str | None]
     node: Mapped[str | None]
     paused_reason: Mapped[str | None]
     removed_at: Mapped[datetime | None]

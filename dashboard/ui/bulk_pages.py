@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from flask import Response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
@@ -20,7 +20,7 @@ from fencepost.dashboard.ui.filters import (
     require_typed_count_if_large,
 )
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
+from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id, tenant_name_and_id
 from fencepost.dashboard.ui.replay_choice import (
     ANY_TIME,
     BulkActionT,
@@ -34,6 +34,8 @@ from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction, Replay
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, replays
+
+_KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "state", "from", "to"}
 
 
 def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
@@ -49,6 +51,8 @@ def describe_covered_deliveries(action: BulkAction) -> str:
         return f"Unsent events of type {' or '.join(types)}, published from {first} to {last}"
     missed = bulk.read_time_in_stored_filter(action.filter, bulk.MISSED_SINCE_FILTER_KEY)
     since = missed or bulk.read_time_in_stored_filter(action.filter, bulk.FAILED_SINCE_FILTER_KEY)
+    if kind_of(action) == "delivered" and action.filter.keys() <= _KEYS_OF_DELIVERED_KIND:
+        since = bulk.read_time_in_stored_filter(action.filter, "from")
     if since or is_portal_request():
         recipients = ", ".join(
             subscription_names_by_id(
@@ -58,14 +62,16 @@ def describe_covered_deliveries(action: BulkAction) -> str:
         if since is None:
             return f"Selected deliveries to {recipients}" if recipients else "Selected deliveries"
         if not recipients and not is_portal_request():
-            recipients = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
+            recipients = ", ".join(
+                f"tenant {tenant_name_and_id(each)}" for each in action.filter.get("tenant", ())
+            )
         recipients = recipients or f"all {portal_or_dashboard_noun('subscriptions')}"
         first = presentation.format_time_to_minute(since)
         period = "at any time" if since == ANY_TIME else f"since {first}"
         if until := bulk.read_time_in_stored_filter(action.filter, "to"):
             last = presentation.format_time_to_minute(until)
             period = f"before {last}" if since == ANY_TIME else f"from {first} to {last}"
-        outcome = {"unsent": "Not sent", "retrying": "Retrying, failed"}
+        outcome = {"unsent": "Not sent", "retrying": "Retrying, failed", "delivered": "Delivered"}
         return f"{outcome.get(kind_of(action), 'Failed')} {period}, for {recipients}"
     return describe_delivery_filter(DeliveryFilter.from_json(dict(action.filter)))
 

@@ -7,16 +7,22 @@ from dataclasses import dataclass
 from typing import Final
 
 from flask import Blueprint, g, get_template_attribute, request
-from sqlalchemy import func
+from sqlalchemy import func, or_
 
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.db.database import current_request_connection
-from fencepost.dashboard.db.models import Subscription, db
+from fencepost.dashboard.db.models import Subscription, Tenant, db
 from fencepost.dashboard.runtime import portal_or_dashboard_noun
-from fencepost.dashboard.ui.names import select_subscription_ids, subscription_names_by_id
+from fencepost.dashboard.ui.names import (
+    select_subscription_ids,
+    subscription_names_by_id,
+    tenant_name_and_id,
+    with_tenant_names,
+)
 from fencepost.deliveries import filters
 from fencepost.health.diagnosis import qualified_subscription_name
-from fencepost.store.configuration.tenants import search_tenants_by_id
+from fencepost.store.configuration.tenants import search_tenants
+from fencepost.text import tenant_label
 
 blueprint = Blueprint("choices", __name__)
 
@@ -61,7 +67,9 @@ def build_filter_dropdown(name: str, *, is_open: bool = False) -> FilterDropdown
     matches = search(search_text) if is_open else {}
     choices = {"": "All"}
     if chosen:
-        choices[chosen] = chosen if name == "tenant" else _subscription_name(chosen)
+        choices[chosen] = (
+            tenant_name_and_id(chosen) if name == "tenant" else _subscription_name(chosen)
+        )
     choices |= dict(list(matches.items())[:MAX_MATCHES_SHOWN])
     label = "Tenant" if name == "tenant" else portal_or_dashboard_noun("Subscription")
     return FilterDropdownState(name, label, chosen, choices, search_text, list(matches), is_open)
@@ -72,30 +80,37 @@ def _read_query_parameter(name: str) -> str:
 
 
 def _search_tenants(part: str) -> dict[str, str]:
-    """Return the tenants whose id contains ``part``, with an exact match first."""
-    tenants = search_tenants_by_id(
+    """Return the tenants with ``part`` in their id or name, with an exact id first."""
+    tenants = search_tenants(
         current_request_connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1
     )
-    return {each.id: each.id for each in tenants}
+    return {each.id: tenant_label(each.id, each.name) for each in tenants}
 
 
 def _search_subscriptions(part: str) -> dict[str, str]:
     """Return the subscriptions with ``part`` in ``tenant/name``, within any chosen tenant."""
     tenant = g.actor.tenant or _read_query_parameter("tenant") or None
-    name = (
-        Subscription.name if tenant else func.concat_ws("/", Subscription.tenant, Subscription.name)
-    )
+    matches = Subscription.name.icontains(part, autoescape=True)
+    if not tenant:
+        matches = or_(
+            *(
+                func.concat_ws("/", owner, Subscription.name).icontains(part, autoescape=True)
+                for owner in (Subscription.tenant, Tenant.name)
+            )
+        )
     query = (
-        select_subscription_ids(tenant)
-        .add_columns(Subscription.name, Subscription.tenant)
-        .where(name.icontains(part, autoescape=True))
+        with_tenant_names(select_subscription_ids(tenant))
+        .where(matches)
         .order_by(Subscription.name, Subscription.id)
         .limit(MAX_MATCHES_SHOWN + 1)
     )
     rows = db.session.execute(query)
     if tenant:
         return {str(row.id): row.name for row in rows}
-    return {str(row.id): qualified_subscription_name(row.tenant, row.name) for row in rows}
+    return {
+        str(row.id): qualified_subscription_name(row.tenant, row.name, row.tenant_name)
+        for row in rows
+    }
 
 
 def _subscription_name(text: str) -> str:

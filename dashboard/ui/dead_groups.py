@@ -11,6 +11,7 @@ from uuid import UUID
 
 from flask import request
 
+from fencepost.dashboard.ui.names import load_tenant_names
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadType, DeadTypes
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.causes import FailureCause
@@ -67,6 +68,7 @@ def arrange_groups_by_cause(
     before: Sequence[str] = (),
 ) -> list[FailureCauseSection]:
     """Arrange groups in sections by cause. Those already shown (``before``) keep their order."""
+    load_tenant_names(group.tenant for group in grouped.rows)
     places = {mark: display_position for display_position, mark in enumerate(before)}
 
     def display_position(each: FailureCauseSection | DeadLetterGroupRow) -> int:
@@ -121,7 +123,7 @@ class ReplayableCountsByHealth:
             if diagnosis and not group.obstacle:
                 counts[diagnosis.health] += group.count
                 if diagnosis.health is HealthStatus.FAILING:
-                    names[group.subscription_id] = diagnosis.subscription_full_name
+                    names[group.subscription_id] = diagnosis.subscription_short_name
                 elif diagnosis.health in _READY:
                     ready_subs.add(group.subscription_id)
         ready = sum(counts[health] for health in _READY)

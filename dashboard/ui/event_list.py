@@ -1,4 +1,4 @@
-"""The filter of a list of events, for the API and the portal's log."""
+"""The filter of a list of events, for the API."""
 
 from __future__ import annotations
 

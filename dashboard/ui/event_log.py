@@ -5,39 +5,34 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request, url_for
-from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.event_list import read_event_filter
-from fencepost.dashboard.ui.filters import narrow_to_dead_letters
-from fencepost.dashboard.ui.names import read_enum_query_param, subscription_names_by_id
+from fencepost.dashboard.ui.lists import fetch_or_look_up
+from fencepost.dashboard.ui.log_filter import LogFilter
+from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.ui.search import understand
+from fencepost.dashboard.ui.unsent import add_unsent_events, can_list_events, filter_events
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.pagination import KeysetPosition, Page
-from fencepost.deliveries.states import UNDER_LEASE, State
+from fencepost.deliveries.pagination import KeysetPosition
+from fencepost.deliveries.states import UNDER_LEASE
 from fencepost.models import Delivery, EventRoutingStatus
 from fencepost.store.each_node import earliest_time
-from fencepost.store.history.event_log import EventListFilter, LoggedEvent
+from fencepost.store.history.event_log import LoggedEvent
 from fencepost.store.history.events import RefsAndIdempotencyKey
 
-STATUS_TAB_LABELS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS_PER_PAGE: Final = 25
-LOG_PREVIEW_ROWS: Final = 8  # rows in the short log below the portal's list of endpoints
-_NARROWING: Final = ("passed_by", "from", "to")  # parameters that only links set
-_DELIVERY_FILTERS_BY_TAB: Final = {
-    "retrying": DeliveryFilter(state=(State.RETRIED,), min_attempts=1),
-    "failed": narrow_to_dead_letters(DeliveryFilter()),
-}
+LOG_PREVIEW_ROWS: Final = 8  # in the short log on the pages of endpoints
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,56 +49,40 @@ class EventLogRow:
     delivery: Delivery | None = None
 
 
-def load_log_template_context(
-    limit: int = ROWS_PER_PAGE, *, is_paged: bool = True
-) -> dict[str, Any]:
-    """Load the template context of the log that this request asks for.
+def load_log_template_context(log: LogFilter, *, is_short: bool = False) -> dict[str, Any]:
+    """Load the template context of a log.
 
     A refresh lists only what existed when the page was loaded, so that no line moves.
     """
-    tab = read_enum_query_param("show", tuple(STATUS_TAB_LABELS))
-    q = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
-    narrowing = {name: request.args[name] for name in _NARROWING if request.args.get(name)}
-    events, events_scope = read_event_filter(MultiDict(narrowing))
-    events = replace(events, q=understand(DeliveryFilter(q=q)).scope.q)
+    params = log.params
     cursors = process_services().cursor_codec()
-    scope = f"log {tab} {q}" + (f" {events_scope}" if narrowing else "")
-    cursor = (request.args.get("after") or None) if is_paged else None
-    after = cursors.decode(cursor, scope=scope, field="after")
+    cursor_scope = f"log {log.tab} {log.scope.fingerprint()} {log.passed_by}"
+    cursor = None if is_short else request.args.get("after") or None
+    after = cursors.decode(cursor, scope=cursor_scope, field="after")
     until = _page_loaded_at()
-    lines, next_position = _read_page_of_lines(tab, events, limit, after, until)
-    has_news = until is not None and not after and _has_log_rows_since(until, tab, events)
-    params: dict[str, Any] = {"show": None if tab == "all" else tab, "q": q, **narrowing}
+    meant = replace(log, scope=understand(log.scope).scope)
+    limit = LOG_PREVIEW_ROWS if is_short else ROWS_PER_PAGE
+    lines, next_position = _read_page_of_lines(meant, limit, after, until)
     loaded_at = presentation.format_rfc3339(until or g.now) if lines else None
-    next_cursor = cursors.encode(next_position, scope=scope)
+    next_cursor = cursors.encode(next_position, scope=cursor_scope)
+    ids = {log.passed_by, *(line.subscription_id for line in lines)}
     return {
-        "shows": STATUS_TAB_LABELS,
-        "show": tab,
-        "q": q,
-        "passed_by": _name_passed_endpoint(events) if tab == "all" else None,
+        "log_filter": log,
+        "log_params": params,
         "lines": lines,
-        "names": subscription_names_by_id(
-            {line.subscription_id for line in lines if line.subscription_id}
-        ),
-        "has_news": has_news,
+        "names": subscription_names_by_id({id_ for id_ in ids if id_}),
+        "has_news": until is not None and not after and _has_lines_since(until, meant),
         "has_failed": any(line.look.tone == "bad" for line in lines),
         "newest": url_for("events.index", **params) if after else None,
         "older": next_cursor and url_for("events.index", **params, after=next_cursor),
-        "log_params": params,
         "log_url": url_for(
             "events.refresh_event_log",
             **params,
             after=cursor,
             loaded=loaded_at,
-            short=None if limit == ROWS_PER_PAGE else 1,
+            short=1 if is_short else None,
         ),
     }
-
-
-def _name_passed_endpoint(scope: EventListFilter) -> str | None:
-    if scope.passed_by is None:
-        return None
-    return subscription_names_by_id({scope.passed_by}).get(scope.passed_by, str(scope.passed_by))
 
 
 def _page_loaded_at() -> datetime | None:
@@ -112,32 +91,45 @@ def _page_loaded_at() -> datetime | None:
     return loaded if isinstance(loaded, datetime) else None
 
 
-def _has_log_rows_since(since: datetime, tab: str, events: EventListFilter) -> bool:
-    newest, _ = _read_page_of_lines(tab, events, 1, None, None)
+def _has_lines_since(since: datetime, log: LogFilter) -> bool:
+    newest, _ = _read_page_of_lines(log, 1, None, None)
     return any(line.at >= since for line in newest)
 
 
 def _read_page_of_lines(
-    tab: str,
-    events: EventListFilter,
-    limit: int,
-    after: KeysetPosition | None,
-    until: datetime | None,
+    log: LogFilter, limit: int, after: KeysetPosition | None, until: datetime | None
 ) -> tuple[list[EventLogRow], KeysetPosition | None]:
-    page: Page[Any]
-    if tab == "all":
-        events = replace(events, until=earliest_time([events.until, until]))
+    scope = log.with_tab.with_absolute_times(g.now)
+    scope = replace(scope, until=earliest_time([cast("datetime | None", scope.until), until]))
+    if can_list_events(scope) and not scope.as_sent and (log.passed_by or not scope.sub):
+        events = replace(filter_events(scope), has_no_delivery=False, passed_by=log.passed_by)
         page = ops.event_log.list_event_page(ctx, events, limit=limit, after=after)
-        if events.passed_by:
-            return [_passed_by_line(each, events.passed_by) for each in page.rows], page.next
-        return log_lines_for_events(page.rows), page.next
-    scope = ops.deliveries.fill_derived_filter_fields(
-        ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=events.q, until=until)
+        if log.passed_by:
+            return [_passed_by_line(each, log.passed_by) for each in page.rows], page.next
+        if page.rows or not scope.q:  # or else the text may be a delivery's id
+            return log_lines_for_events(page.rows), page.next
+    return _read_page_of_deliveries(scope, limit, after)
+
+
+def _read_page_of_deliveries(
+    scope: DeliveryFilter, limit: int, after: KeysetPosition | None
+) -> tuple[list[EventLogRow], KeysetPosition | None]:
+    """One endpoint's page also has the events that its filter left out, or that passed it by."""
+    fetch = partial(ops.deliveries.list_delivery_page, ctx, limit=limit, after=after)
+    found, _ = fetch_or_look_up(scope, fetch, limit, is_backwards=False)
+    events = filter_events(scope) if scope.sub and can_list_events(scope) else None
+    page, _ = add_unsent_events(
+        found, scope, events, limit, after=after, before=None, is_from_end=False
     )
-    page = ops.deliveries.list_delivery_page(ctx, scope, limit=limit, after=after)
-    return list(
-        _log_rows_by_delivery_id(page.rows, is_by_entry=tab == "failed").values()
-    ), page.next
+    by_id = _log_rows_by_delivery_id(found.rows, is_by_entry=scope.is_sorted_by_dlq_time)
+    lines = []
+    for row in page.rows:
+        if isinstance(row, Delivery):
+            lines.append(by_id[row.id])
+            continue
+        line = partial(EventLogRow, row.id, row.event.event_type, row.label, row.event.created_at)
+        lines += [line(row.look, why, sub) for sub, why in row.misses if sub]
+    return lines, page.next
 
 
 def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[EventLogRow]:
@@ -162,7 +154,9 @@ def _lines_of_one_event(
 
 
 def _passed_by_line(logged: LoggedEvent, sub: UUID) -> EventLogRow:
-    return replace(_line_without_delivery(logged), says="It was off", subscription_id=sub)
+    return replace(
+        _line_without_delivery(logged), says="The endpoint was turned off", subscription_id=sub
+    )
 
 
 def _line_without_delivery(logged: LoggedEvent) -> EventLogRow:

@@ -16,8 +16,8 @@ from werkzeug.datastructures import MultiDict
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
-from fencepost.dashboard.ui import names, presentation, statuses
-from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.dashboard.ui import presentation, statuses
+from fencepost.dashboard.ui.names import subscription_names_by_id, tenant_name_and_id
 from fencepost.dashboard.ui.scope import read_scope
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
 from fencepost.deliveries.filters import (
@@ -28,21 +28,14 @@ from fencepost.deliveries.filters import (
     parse_ids,
     parse_time_bound,
 )
-from fencepost.deliveries.states import UNFINISHED, State
+from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.store.lists import resolve_relative_times
 
-_FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
+_FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "from", "to"})
 _FILTER_PARAMETER_LABELS: Final = {name: each.label for name, each in FILTER_PARAMETERS.items()} | {
-    "status": "status",
     "min_ms": "took at least",
 }
-_STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
-    "delivered": {"delivered"},
-    "pending": {state.lower() for state in UNFINISHED},
-    "failed": {"dlq"},
-}
-"""The portal's ``status`` parameter, and the states that it stands for."""
 _FILTERS_ALLOWED_IN_PORTAL: Final = [
     name for name, each in FILTER_PARAMETERS.items() if each.is_in_portal
 ]
@@ -120,12 +113,13 @@ def url_with_absolute_times(
     preserved_params: Mapping[str, Any],
 ) -> str:
     """Return the absolute URL of a list, with relative times converted to timestamps."""
-    pinned: dict[str, Any] = filter_to_query_params(resolve_relative_times(conn, list_filter))
+    pinned: dict[str, Any] = resolve_relative_times(conn, list_filter).to_params()
     return url_for(endpoint, _external=True, **pinned, **preserved_params)
 
 
 def _format_filter_value(name: str, value: str, names: Mapping[UUID, str]) -> str:
     formats: Mapping[str, Callable[[], str]] = {
+        "tenant": lambda: tenant_name_and_id(value),
         "sub": lambda: names.get(UUID(value), value),
         "state": lambda: presentation.TRAIL_ROW_STYLES[value.upper()].label,
         "err": lambda: presentation.ERROR_CLASS_LABELS[value],
@@ -153,8 +147,6 @@ def read_delivery_filter(source: MultiDict[str, str] | None = None) -> DeliveryF
     params = source.to_dict(flat=False)
     if is_portal_request():
         params = {name: params[name] for name in _FILTERS_ALLOWED_IN_PORTAL if name in params}
-        if status := names.read_enum_query_param("status", ("", *_STATES_BY_PORTAL_STATUS)):
-            params |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
     return ops.deliveries.fill_derived_filter_fields(
         ctx, DeliveryFilter.from_params(params, known_only=True)
     )
@@ -166,17 +158,6 @@ def pick_single_params(args: MultiDict[str, str], names: Sequence[str]) -> dict[
         if len(args.getlist(name)) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
     return {name: args.getlist(name) for name in names}
-
-
-def filter_to_query_params(scope: DeliveryFilter) -> dict[str, list[str]]:
-    """Return the query string that ``read_delivery_filter`` parses as ``scope``."""
-    params = scope.to_params()
-    if is_portal_request() and (states := set(params.pop("state", ()))):
-        params.pop("discarded", None)
-        params["status"] = [
-            name for name, group in _STATES_BY_PORTAL_STATUS.items() if group == states
-        ]
-    return params
 
 
 def narrow_to_dead_letters(list_filter: DeliveryFilter) -> DeliveryFilter:
@@ -238,7 +219,8 @@ def describe_delivery_filter(scope: DeliveryFilter) -> str:
     conditions = [f"subscription {subscription_list}"] if subscription_list else []
     conditions += times
     if rest != DeliveryFilter():
-        conditions.append(rest.describe())
+        tenants = tuple(map(tenant_name_and_id, rest.tenant))
+        conditions.append(replace(rest, tenant=tenants).describe())
     if causes:
         conditions.append(f"cause {causes}")
     if conditions:

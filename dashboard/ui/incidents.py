@@ -14,10 +14,10 @@ from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
-    filter_to_query_params,
     narrow_to_dead_letters,
     pick_single_params,
 )
+from fencepost.dashboard.ui.log_filter import log_url_of
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.revealing import read_response_excerpt
 from fencepost.dashboard.ui.scope import NOTHING_PICKED
@@ -237,8 +237,10 @@ def _place_filter_with_apart(report: IncidentReport, place: Place) -> DeliveryFi
 
 def delivery_list_url(scope: DeliveryFilter) -> str:
     """Return the URL that lists a filter's deliveries."""
-    params: dict[str, Any] = filter_to_query_params(scope)
-    if (scope.since or scope.until) and not is_portal_request():
+    if is_portal_request():
+        return log_url_of(scope)
+    params: dict[str, Any] = scope.to_params()
+    if scope.since or scope.until:
         params["picked"] = NOTHING_PICKED
     return url_for("deliveries.index", **params)
 

@@ -60,7 +60,6 @@ from fencepost.dashboard.ui import (
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import Hold
 from fencepost.errors import InvalidInputError, NodeUnreachableError
-from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.local import practice
 from fencepost.models import Replay
 from fencepost.resources import resource_path
@@ -167,6 +166,7 @@ def init_app(app: Flask) -> None:
         markdown=markdown.as_html,
         plain=markdown.as_plain_text,
         type_name=event_type_display_name,
+        tenant_name=names.tenant_name,
         capitalize_first=capitalize_first,
     )
     app.jinja_env.globals.update(
@@ -189,7 +189,9 @@ def init_app(app: Flask) -> None:
         url_without_scope=scope.url_without_scope,
         picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,
-        full_name_of=qualified_subscription_name,
+        full_name_of=names.full_name_of,
+        tenant_name=names.tenant_name,
+        tenant_name_and_id=names.tenant_name_and_id,
         warn_of_lookalike_tenant=warn_of_lookalike_tenant,
         framed=is_in_iframe,
         way_back=portal_return_url,

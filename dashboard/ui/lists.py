@@ -24,7 +24,6 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
     FilterChip,
     active_filter_chips,
-    filter_to_query_params,
     narrow_to_dead_letters,
     url_with_absolute_times,
 )
@@ -124,7 +123,7 @@ def read_delivery_list_page(
     limit = _read_page_size()
     fingerprint = scope.fingerprint()
     after, before = _read_cursor_params()
-    params = filter_to_query_params(user_filter)
+    params = user_filter.to_params()
     preserved_params = preserved_params or {}
     share_url = url_with_absolute_times(conn, endpoint, user_filter, preserved_params)
     listed = _read_rows(
@@ -194,7 +193,7 @@ def _read_rows(
         scope = narrow_to_events(scope, similar)
     fetch = partial(ops.deliveries.list_delivery_page, ctx, limit=limit, **place)
     is_backwards = bool(place["before"] or place["is_from_end"])
-    page, found = _fetch_or_look_up(scope, fetch, limit, is_backwards=is_backwards)
+    page, found = fetch_or_look_up(scope, fetch, limit, is_backwards=is_backwards)
     stopped_at = _partial_scan_cutoff_time(page, limit)
     if found:
         count = count_matching_deliveries(replace(scope, id=tuple(found.ids))).count
@@ -232,7 +231,7 @@ def _read_cursor_params() -> tuple[str | None, str | None]:
     return after, before
 
 
-def _fetch_or_look_up(
+def fetch_or_look_up(
     scope: DeliveryFilter,
     fetch: Callable[[DeliveryFilter], Page[Delivery]],
     limit: int,

@@ -5,8 +5,9 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request
@@ -16,8 +17,10 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, Tenant, db, equals_any_id
 from fencepost.deliveries.filters import parse_uuid_or_none
-from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
 from fencepost.health.diagnosis import qualified_subscription_name
+from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.text import tenant_label
 
 # A form's dropdown lists at most this many subscriptions. To choose another, the user opens the
 # form from that subscription's page.
@@ -31,15 +34,52 @@ def subscription_names_by_id(
 ) -> Mapping[UUID, str]:
     """Return subscription names by id, omitting unknown ids.
 
-    ``with_tenants`` prefixes each name with its tenant, except for a tenant-bound user.
+    ``with_tenants`` prefixes each name with its tenant, except for a tenant-bound user. Their
+    tenants' names are read too, since the page is about to show them.
     """
     if not ids:
         return {}
-    query = select(Subscription.id, Subscription.name, Subscription.tenant)
-    rows = db.session.execute(query.where(equals_any_id(Subscription.id, ids)))
+    query = with_tenant_names(select(Subscription.id))
+    rows = db.session.execute(query.where(equals_any_id(Subscription.id, ids))).all()
+    _known_tenant_names().update((row.tenant, row.tenant_name) for row in rows)
     if with_tenants and not g.actor.tenant:
-        return {row.id: qualified_subscription_name(row.tenant, row.name) for row in rows}
+        return {row.id: full_name_of(row.tenant, row.name) for row in rows}
     return {row.id: row.name for row in rows}
+
+
+def with_tenant_names(query: Select[Any]) -> Select[Any]:
+    """Add the columns ``name``, ``tenant`` and ``tenant_name`` to a query of subscriptions."""
+    columns = Subscription.name, Subscription.tenant, Tenant.name.label("tenant_name")
+    return query.add_columns(*columns).outerjoin(Tenant, Tenant.id == Subscription.tenant)
+
+
+def load_tenant_names(ids: Iterable[str | None]) -> None:
+    """Read the names that a page is about to show, with one query."""
+    known = _known_tenant_names()
+    if missing := {id_ for id_ in ids if id_ and id_ not in known}:
+        known.update(dict.fromkeys(missing))
+        with suppress(NodeUnreachableError):
+            known.update(read_tenant_names(ctx.conn, missing))
+
+
+def tenant_name(id_: str | None) -> str | None:
+    """Return a tenant's name, or else its id."""
+    load_tenant_names([id_])
+    return _known_tenant_names().get(id_) or id_
+
+
+def tenant_name_and_id(id_: str) -> str:
+    """Return both, for a place that does not lead to the tenant's page."""
+    return tenant_label(id_, tenant_name(id_))
+
+
+def full_name_of(tenant: str | None, name: str) -> str:
+    """Return a subscription's name, after its tenant's."""
+    return qualified_subscription_name(tenant_name(tenant), name)
+
+
+def _known_tenant_names() -> dict[str | None, str | None]:
+    return cast("dict[str | None, str | None]", g.setdefault("tenant_names", {}))
 
 
 def any_tenant_exists() -> bool:
@@ -62,14 +102,14 @@ def subscription_choices() -> Sequence[tuple[UUID, str]]:
     """Return the subscriptions to offer in a form, sorted by name."""
     tenant = g.actor.tenant
     query = (
-        select_subscription_ids(tenant)
-        .add_columns(Subscription.name, Subscription.tenant)
+        with_tenant_names(select_subscription_ids(tenant))
         .order_by(Subscription.name, Subscription.id)
         .limit(MAX_SUBSCRIPTION_CHOICES)
     )
     choices = []
     for row in db.session.execute(query):
-        label = row.name if row.tenant == tenant else f"{row.name} ({row.tenant})"
+        owner = row.tenant_name and f"{row.tenant_name}, {row.tenant}"
+        label = row.name if row.tenant == tenant else f"{row.name} ({owner or row.tenant})"
         choices.append((row.id, label))
     return choices
 

@@ -23,7 +23,8 @@ from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
 ANY_TIME: Final = datetime.fromtimestamp(0, UTC)
-_KINDS: Final = ("dead", "retrying", "unsent", "discarded")
+_KINDS: Final = ("dead", "retrying", "unsent", "discarded", "delivered")
+_KIND_BY_STATE: Final = {"retried": "retrying", "delivered": "delivered"}
 _UNCHOSEN_TIMEOUT: Final = "1 s"  # a kind that nobody has asked for must not delay the dialog
 
 
@@ -85,7 +86,7 @@ def kind_of(replay: BulkAction) -> str:
         return "discarded"
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return "unsent"
-    return "retrying" if replay.filter.get("state") == [State.RETRIED.lower()] else "dead"
+    return _KIND_BY_STATE.get(" ".join(replay.filter.get("state", ())), "dead")
 
 
 def _read_kinds() -> list[str]:
@@ -147,8 +148,11 @@ def _draft_kinds(scope: DeliveryFilter, draft: Callable[[State, str | None], Rep
     dead = draft(State.DLQ, None)
     if _is_all_of_one_subscription(scope):
         add("unsent", partial(_draft_unsent, scope))
+        if scope.since:
+            add("delivered", partial(_draft_delivered, scope))
+    ticked = [kind for kind in kinds if kind != "delivered"]  # the person ticks that themselves
     ids = {"with": [each.id for each in others]}
-    return url_for("replays.show", replay_id=dead.id, choose=kinds, **ids)  # type: ignore[arg-type]
+    return url_for("replays.show", replay_id=dead.id, choose=ticked, **ids)  # type: ignore[arg-type]
 
 
 def _is_all_of_one_subscription(scope: DeliveryFilter) -> bool:
@@ -166,3 +170,10 @@ def _draft_unsent(scope: DeliveryFilter, timeout: str) -> Replay:
     until = min(cast("datetime", scope.until or g.now), g.now)
     since = min(cast("datetime", scope.since or sub.created_at), until)
     return ops.bulk.draft_backfill(ctx, sub.id, since, until, may_leave_out=True, timeout=timeout)
+
+
+def _draft_delivered(scope: DeliveryFilter, timeout: str) -> Replay:
+    delivered = DeliveryFilter(
+        sub=scope.sub, state=(State.DELIVERED,), since=scope.since, until=scope.until
+    )
+    return ops.bulk.draft_replay(ctx, delivered, may_leave_out=True, timeout=timeout)

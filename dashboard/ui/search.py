@@ -16,13 +16,17 @@ from flask import g, request, url_for
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.dashboard.ui.names import load_tenant_names, parse_path_id, tenant_name_and_id
 from fencepost.deliveries.filters import DeliveryFilter, parse_status_ranges
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_event_type_globs
 from fencepost.ids import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import list_ids_by_name
-from fencepost.store.configuration.tenants import is_known_tenant, search_tenants_by_id
+from fencepost.store.configuration.tenants import (
+    find_tenants_named,
+    is_known_tenant,
+    search_tenants,
+)
 from fencepost.store.configuration.typos import list_known_types
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,
@@ -35,7 +39,7 @@ from fencepost.store.history.deliveries import (
     search_exact_then_substring,
 )
 from fencepost.store.lists import MAX_SUCCESS_STATUS
-from fencepost.text import mask_url
+from fencepost.text import mask_url, tenant_label
 
 _PUNCTUATION: Final = "#\"'“”()[].,;:?!"
 _MAX_WORDS: Final = 4
@@ -81,6 +85,7 @@ class Search:
     @property
     def links(self) -> list[tuple[SearchHit, str]]:
         """What was found besides events, deliveries and ``others``, each with its URL."""
+        load_tenant_names(hit.tenant for hit in self.results.hits)
         pages = {each.page for each in self.others}
         found = ((hit, url_of(hit)) for hit in self.results.hits if not _is_listed(hit))
         return [(hit, url) for hit, url in found if url not in pages]
@@ -174,8 +179,17 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
     tenant = _TENANT_WORD_PATTERN.sub("", text)
     if not g.actor.tenant and any(ctx.run_on_each_node(partial(is_known_tenant, tenant=tenant))):
         meanings.append(_as_tenant(scope, tenant))
+    if not g.actor.tenant and text:
+        ids = find_tenants_named(ctx.conn, tenant, limit=MAX_SEARCH_HITS)
+        load_tenant_names(ids)
+        meanings += [_as_tenant(scope, id_) for id_ in ids if id_ != tenant]
     tenant, _, name = text.rpartition("/")
-    if tenant and (named := list_ids_by_name(ctx.conn, name, tenant)):
+    owners = (
+        [tenant, *find_tenants_named(ctx.conn, tenant, limit=MAX_SEARCH_HITS)] if tenant else []
+    )
+    if named := [
+        id_ for owner in dict.fromkeys(owners) for id_ in list_ids_by_name(ctx.conn, name, owner)
+    ]:
         meanings.append(Meaning(f"the subscription {text}", replace(rest, sub=tuple(named))))
     if status := _STATUS_PATTERN.fullmatch(text.lower()):
         codes = parse_status_ranges("q", [status[1]])
@@ -196,7 +210,9 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
 
 def _as_tenant(scope: DeliveryFilter, tenant: str) -> Meaning:
     by_tenant = replace(scope, q=None, ref_hash=(), tenant=(tenant,))
-    return Meaning(f"the tenant {tenant}", by_tenant, _URL_BY_KIND["tenant"](tenant))
+    return Meaning(
+        f"the tenant {tenant_name_and_id(tenant)}", by_tenant, _URL_BY_KIND["tenant"](tenant)
+    )
 
 
 def _find_event_type(text: str) -> str | None:
@@ -228,12 +244,14 @@ def _list_words(text: str) -> list[str]:
 
 
 def _find_tenants(names: Sequence[str]) -> set[str]:
-    """Return the tenants in whose id a word begins with a name. The rarest name decides."""
+    """Return the tenants in whose id or name a word begins with a name. The rarest name decides."""
     found = [
         {
             each.id
-            for each in search_tenants_by_id(ctx.conn, name, limit=MAX_SEARCH_HITS)
-            if re.search(rf"(?<![a-z]){re.escape(name)}", each.id, re.IGNORECASE)
+            for each in search_tenants(ctx.conn, name, limit=MAX_SEARCH_HITS)
+            if re.search(
+                rf"(?<![a-z]){re.escape(name)}", tenant_label(each.id, each.name), re.IGNORECASE
+            )
         }
         for name in names
         if len(name) >= MIN_SEARCH_PREFIX_LENGTH and not g.actor.tenant

@@ -15,7 +15,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
-from fencepost.dashboard.ui.names import select_subscription_ids
+from fencepost.dashboard.ui.names import load_tenant_names, select_subscription_ids
 from fencepost.dashboard.ui.periods import StatisticsPageParams
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import HealthStatus
@@ -221,7 +221,9 @@ def read_table_rows(
         SubscriptionRow.created_at,
     ).where(equals_any_id(SubscriptionRow.id, ids))
     row_by_id = {row.id: row for row in db.session.execute(query)}
-    away = find_unreachable_tenants(ctx, {row.tenant for row in row_by_id.values()})
+    tenants = {row.tenant for row in row_by_id.values()}
+    load_tenant_names(tenants)
+    away = find_unreachable_tenants(ctx, tenants)
     diagnoses = survey.found if survey else {}
     healths = {
         id_: diagnoses[id_]

@@ -13,7 +13,6 @@ from flask import g, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.filters import filter_to_query_params
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, DeliveryFilter
 from fencepost.deliveries.timeline import SegmentKind, Timeline
@@ -76,7 +75,7 @@ def name_causes(scope: DeliveryFilter, causes: Sequence[TailCause]) -> list[Shar
 
 def list_url(scope: DeliveryFilter) -> str:
     """Return the address of the deliveries that match a filter."""
-    params: dict[str, Any] = filter_to_query_params(scope)
+    params: dict[str, Any] = scope.to_params()
     return url_for("deliveries.index", **params)
 
 

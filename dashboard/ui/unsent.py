@@ -12,8 +12,9 @@ from flask import g, request
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal_request
+from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.names import load_tenant_names, tenant_name
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.merging import merge_node_pages
@@ -55,8 +56,7 @@ class UnsentEvent:
 
 def is_only_unsent() -> bool:
     """Return whether the request is for the tab "Not sent", which has no deliveries."""
-    is_log = request.blueprint == "deliveries" and not is_portal_request()
-    return is_log and request.args.get("unsent") == "1"
+    return request.blueprint == "deliveries" and request.args.get("unsent") == "1"
 
 
 def can_list_events(scope: DeliveryFilter) -> bool:
@@ -65,7 +65,7 @@ def can_list_events(scope: DeliveryFilter) -> bool:
     return is_single and scope.to_params().keys() <= _SHARED_FILTERS
 
 
-def _filter_events(scope: DeliveryFilter, ids: Sequence[UUID] | None = None) -> EventListFilter:
+def filter_events(scope: DeliveryFilter, ids: Sequence[UUID] | None = None) -> EventListFilter:
     """Return the filter of the events that belong in a list, or of those with these ``ids``.
 
     A search also finds the events that reached one subscription but not another.
@@ -93,8 +93,7 @@ def filter_listed_events(
 ) -> EventListFilter | None:
     """Return None if the list has no events. One subscription's are in their own tab."""
     is_wanted = scope.q or not scope.sub or is_only_unsent()
-    is_listed = is_wanted and can_list_events(scope) and not is_portal_request()
-    return _filter_events(scope, similar) if is_listed else None
+    return filter_events(scope, similar) if is_wanted and can_list_events(scope) else None
 
 
 def narrow_to_events(scope: DeliveryFilter, ids: Sequence[UUID]) -> DeliveryFilter:
@@ -147,17 +146,19 @@ def read_unsent_page(
 ) -> Page[UnsentEvent]:
     """Return a page of events. ``misses`` is empty for one that went wherever it was meant to."""
     page = ops.event_log.list_event_page(ctx, events, limit=limit, after=after, before=before)
+    load_tenant_names(each.event.tenant for each in page.rows)
     return Page([_describe(each, scope) for each in page.rows], page.next, page.prev)
 
 
 def _describe(logged: LoggedEvent, scope: DeliveryFilter) -> UnsentEvent:
     event = logged.event
+    noun = portal_or_dashboard_noun("subscription")
     misses = [
         *(
             Miss(each.subscription_id, f"Filtered out: {each.condition} is false")
             for each in logged.filtered
         ),
-        *(Miss(sub, "The subscription was turned off") for sub in logged.passed_by),
+        *(Miss(sub, f"The {noun} was turned off") for sub in logged.passed_by),
     ]
     if not (misses or logged.deliveries):
         misses = [Miss(None, explain_why_no_delivery(event, logged.routing))]
@@ -180,14 +181,15 @@ def _describe(logged: LoggedEvent, scope: DeliveryFilter) -> UnsentEvent:
 
 def explain_why_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
     """Tell an operator why an event has no delivery, without a full stop."""
-    tenant_phrase = f"of {event.tenant}" if event.tenant else "without a tenant"
+    tenant = tenant_name(event.tenant)
+    tenant_phrase = f"of {tenant}" if event.tenant else "without a tenant"
     reasons = {
         EventRoutingStatus.PENDING: "It waits for a worker to create its deliveries",
         EventRoutingStatus.FILTERED: "The filter of each subscription to its type left it out",
         EventRoutingStatus.NOT_SUBSCRIBED: f"No subscription {tenant_phrase} had chosen this type",
         EventRoutingStatus.TURNED_OFF: "Each subscription to its type was turned off",
         EventRoutingStatus.NO_ENDPOINT: f"There was no subscription {tenant_phrase}",
-        EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
+        EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {tenant}",
     }
     is_unchosen = routing in {EventRoutingStatus.NO_ENDPOINT, EventRoutingStatus.NOT_SUBSCRIBED}
     if is_unchosen and is_own_type(event.event_type):

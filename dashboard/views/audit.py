@@ -18,7 +18,12 @@ from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import render_list_and_push_url
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.dashboard.ui.names import (
+    load_tenant_names,
+    subscription_names_by_id,
+    tenant_name,
+    tenant_name_and_id,
+)
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, parse_uuid_or_none
 from fencepost.errors import InvalidInputError
 from fencepost.models import AuditEntry
@@ -56,6 +61,7 @@ def index() -> Response:
     filter_params: dict[str, Any] = dict(scope.to_params())
     targets = {id_ for each in page.rows if (id_ := parse_uuid_or_none(each.row.target))}
     names = subscription_names_by_id(targets, with_tenants=True)
+    load_tenant_names(id_ for each in page.rows for id_ in (each.row.tenant, _tenant_of(each.row)))
     return render_list_and_push_url(
         "audit/index.html",
         url=url_for(".index", **filter_params, after=after or None, before=before or None),
@@ -96,7 +102,7 @@ def _to_display_entry(
     # Show the actor's tenant too: an actor may be a token, and two tenants may give their tokens
     # the same name.
     if row.tenant != g.actor.tenant:
-        params["by_tenant"] = row.tenant
+        params["by_tenant"] = row.tenant and tenant_name_and_id(row.tenant)
     id_ = parse_uuid_or_none(row.target)
     url_values: dict[str, Any] = {f"{kind}_id": id_}
     return DisplayedAuditEntry(
@@ -105,13 +111,24 @@ def _to_display_entry(
         url=url_for(f"{_BLUEPRINT_BY_TARGET_KIND[kind]}.show", **url_values)
         if kind and id_
         else None,
-        name=names.get(id_) if id_ else None,
+        name=_name_of_target(row, names),
         reason=None if reason is None else str(reason),
         params=", ".join(
             f"{name.replace('_', ' ')}: {_format_audit_param_value(name, each)}"
             for name, each in params.items()
         ),
     )
+
+
+def _tenant_of(row: AuditEntry) -> str | None:
+    return row.target if row.action.startswith("tenant.") else None
+
+
+def _name_of_target(row: AuditEntry, names: Mapping[UUID, str]) -> str | None:
+    if tenant := _tenant_of(row):
+        return tenant_name(tenant)
+    id_ = parse_uuid_or_none(row.target)
+    return names.get(id_) if id_ else None
 
 
 def _target_kind_of_entry(row: AuditEntry) -> str | None:

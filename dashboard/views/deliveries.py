@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from flask import Blueprint, Response, g, request
+from flask import Blueprint, Response, g, redirect, request, url_for
+from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
@@ -22,11 +23,12 @@ from fencepost.dashboard.ui.lists import (
     name_destinations,
     read_delivery_list_page,
 )
+from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import (
     decode_ids_from_url,
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows, read_requested_scale
-from fencepost.dashboard.ui.search import understand, understand_or_find_similar
+from fencepost.dashboard.ui.search import understand_or_find_similar
 from fencepost.dashboard.ui.tail import summarize_tail
 from fencepost.dashboard.ui.unsent import (
     UnsentEvent,
@@ -43,11 +45,11 @@ blueprint = Blueprint("deliveries", __name__)
 @blueprint.get("/deliveries")
 @requires_role("viewer")
 @also_in_portal
-def index() -> Response:
-    """List deliveries and the events that were not sent, newest first."""
-    search = (understand if is_portal_request() else understand_or_find_similar)(
-        read_delivery_filter()
-    )
+def index() -> BaseResponse:
+    """List deliveries and the events that were not sent, newest first. The portal has its log."""
+    if is_portal_request():
+        return redirect(url_for("events.index", **LogFilter.from_request().params), 303)
+    search = understand_or_find_similar(read_delivery_filter())
     kept = {"unsent": "1"} if is_only_unsent() else {}
     if "start" in request.args:
         kept["start"] = request.args["start"]
@@ -66,7 +68,7 @@ def index() -> Response:
         search=search,
         kept={"unsent": kept.get("unsent")},
         tail=summarize_tail(listing.scope),
-        retries=None if is_portal_request() else summarize_retries(listing.scope),
+        retries=summarize_retries(listing.scope),
         drawn=DeliveryListRows(listing.rows, nodes, events=listing.events),
         tabs=statuses.list_status_tabs(listing.params),
         backlog_tabs=statuses.list_backlog_tabs(listing.params),
@@ -91,7 +93,6 @@ def export() -> Response:
 
 @blueprint.get("/_f/deliveries/rows")
 @requires_role("viewer")
-@also_in_portal
 def refresh_rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope = read_delivery_filter()
@@ -112,7 +113,7 @@ def refresh_rows() -> Response:
         version=(list_rows.version, sorted(unmatched_ids), fenced_count, events),
         drawn=list_rows,
         gone=unmatched_ids,
-        params=filters.filter_to_query_params(scope),
+        params=scope.to_params(),
         names=name_destinations(rows, events),
         is_dlq=is_dlq,
         obstacles=reasons_not_replayable(rows) if is_dlq else None,
@@ -121,7 +122,6 @@ def refresh_rows() -> Response:
 
 @blueprint.get("/_f/deliveries/new")
 @requires_role("viewer")
-@also_in_portal
 def count_new_rows() -> Response:
     """Count the deliveries created since the list was loaded."""
     scope = read_delivery_filter()
@@ -131,6 +131,5 @@ def count_new_rows() -> Response:
         "new_rows",
         version=news,
         news=news,
-        params=filters.filter_to_query_params(scope)
-        | ({"unsent": ["1"]} if is_only_unsent() else {}),
+        params=scope.to_params() | ({"unsent": ["1"]} if is_only_unsent() else {}),
     )

@@ -18,8 +18,6 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui.event_log import (
-    LOG_PREVIEW_ROWS,
-    ROWS_PER_PAGE,
     load_log_template_context,
     log_lines_for_events,
 )
@@ -27,8 +25,10 @@ from fencepost.dashboard.ui.first_steps import is_practice_receiver_offered
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
+    render_list_and_push_url,
     render_page_or_fragment,
 )
+from fencepost.dashboard.ui.log_filter import LogFilter, load_filter_bar_context
 from fencepost.dashboard.ui.names import (
     node_name_to_show,
     parse_event_and_switch_node,
@@ -68,7 +68,10 @@ _TIMELINE_REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished d
 def index() -> BaseResponse:
     """Show the portal's event log. An operator's is the list of deliveries."""
     if is_portal_request():
-        return render_page_or_fragment("events/log.html", **load_log_template_context())
+        log = LogFilter.from_request()
+        url = url_for(".index", **log.params, after=request.args.get("after") or None)
+        context = load_log_template_context(log) | load_filter_bar_context(log)
+        return render_list_and_push_url("events/log.html", url=url, **context)
     params: dict[str, Any] = {
         name: request.args.get(name) or None for name in ("tenant", "type", "q", "to")
     }
@@ -121,8 +124,7 @@ def _render_publish_form(
 @portal_only
 def refresh_event_log() -> Response:
     """Refresh the lines of the portal's event log."""
-    row_count = LOG_PREVIEW_ROWS if "short" in request.args else ROWS_PER_PAGE
-    context = load_log_template_context(row_count)
+    context = load_log_template_context(LogFilter.from_request(), is_short="short" in request.args)
     version = (context["lines"], context["names"], context["has_news"], request.query_string)
     return render_block_or_304("events/_lines.html", "lines", version=version, **context)
 

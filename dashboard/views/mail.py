@@ -1,15 +1,15 @@
-"""``/settings/mail``: the e-mail that has not been sent, and a test message with its result."""
+"""E-mail: what has not been sent, a test message with its result, and the portal's tick."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import Final
 
-from flask import Blueprint, Response, g, request, url_for
+from flask import Blueprint, Response, g, make_response, render_template, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires_role
+from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.htmx import (
     is_htmx_fragment_request,
@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.errors import InvalidInputError
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.health.messages import NOT_CONFIRMED_YET_MESSAGE, NOT_SENT_YET_MESSAGE
 from fencepost.operations.context import ALERT_ADDRESS_ROLE
 
@@ -76,4 +76,27 @@ def _render_mail_page(*, status: int = 200, **context: object) -> Response:
         unsent=ops.mail.list_unsent_mail(ctx, limit=_MAX_UNSENT_MAILS_SHOWN),
         max_unsent=_MAX_UNSENT_MAILS_SHOWN,
         **context,
+    )
+
+
+@blueprint.post("/own-mail")
+@portal_only
+@requires_role("operator")
+def choose_own_mail() -> BaseResponse:
+    """Start or stop the tenant's e-mail to the address in the portal's link."""
+    guest = g.actor.guest
+    if guest.mail is None:
+        raise NotFoundError("E-mail is not offered here.")
+    is_wanted = "wanted" in request.form
+    state, fault = "on" if is_wanted else "off", None
+    try:
+        ops.tenants.set_portal_contact(ctx, guest, is_wanted=is_wanted)
+    except ConflictError as error:
+        if not is_htmx_fragment_request():
+            raise
+        state, fault = "off", str(error)
+    if not is_htmx_fragment_request():
+        return redirect_after_post(url_for("subscriptions.index"))
+    return make_response(
+        render_template("subscriptions/_mail.html", state=state, fault=fault, is_saved=True)
     )

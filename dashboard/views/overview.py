@@ -526,7 +526,7 @@ def count_subscriptions(
         Subscription.state == "paused", Subscription.off_at.is_(None)
     ).union(ids_query.where(Subscription.tenant.in_(paused_tenants)))
     worst_names = {
-        id_: each.name if tenant else each.subscription_full_name for id_, each in worst.items()
+        id_: each.name if tenant else each.subscription_short_name for id_, each in worst.items()
     }
     return SubscriptionCounts(
         total=count_rows(ids_query),

@@ -17,7 +17,11 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal_request, process_services
+from fencepost.dashboard.runtime import (
+    is_portal_request,
+    portal_or_dashboard_noun,
+    process_services,
+)
 from fencepost.dashboard.ui import bulk_pages, names, replay_choice, window
 from fencepost.dashboard.ui.filters import read_bulk_action_scope, read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
@@ -144,6 +148,9 @@ def _ask_period_then_draft_replay(
         return render_page_or_fragment("replays/new.html", **context)
     try:
         since, until = _read_submitted_time_range(scope)
+        if "delivered" in context["kinds"] and not (since and scope.sub):
+            noun = portal_or_dashboard_noun("subscription")
+            raise InvalidInputError("from", f"For delivered events, choose one {noun} and a From.")  # noqa: TRY301
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment("replays/new.html", status=422, faults=faults, **context)
@@ -268,7 +275,8 @@ def redraft(replay_id: str) -> BaseResponse:
 
 
 def _read_terms(replay: Replay, total: int) -> dict[str, object]:
-    if replay.already_delivered and not request.form.get("again"):
+    is_confirmed = request.form.get("again") or "delivered" in request.form.getlist("choose")
+    if replay.already_delivered and not is_confirmed:
         raise InvalidInputError("again", "Confirm replaying the deliveries that already succeeded.")
     rate = bulk.validate_replay_rate(_parse_rate_per_second(request.form.get("rate", "")))
     if rate and replay.eligible < total:  # replays that start together share the rate
@@ -319,6 +327,7 @@ def _render_replay_page(
         status=status,
         effect="Each keeps its webhook-id, so a receiver that has processed it can tell.",
         reasons=_describe_skip_reasons(replay.not_eligible),
+        describe_skip_reasons=_describe_skip_reasons,
         parts={names.get(id_, id_): n for id_, n in counts.most_common(_MAX_SUBSCRIPTIONS_SHOWN)},
         paused=sorted(names[id_] for id_ in paused),
         failing=sorted(names[id_] for id_ in failing - paused),

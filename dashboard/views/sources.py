@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.htmx import (
     render_block_or_304,
     render_page_or_fragment,
 )
-from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.dashboard.ui.names import load_tenant_names, parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.rows import read_database_time
@@ -60,10 +60,10 @@ def refresh_page(name: str) -> Response:
 
 
 def _read_source_page_context(name: str) -> dict[str, Any]:
-    return {
-        "source": ops.sources.get_source_by_name(ctx, name),
-        "refusals": ops.sources.list_refused_rows(ctx, name, limit=_MAX_REFUSED_ROWS_SHOWN).rows,
-    }
+    source = ops.sources.get_source_by_name(ctx, name)
+    refusals = ops.sources.list_refused_rows(ctx, name, limit=_MAX_REFUSED_ROWS_SHOWN).rows
+    load_tenant_names(row.tenant for row in refusals)
+    return {"source": source, "refusals": refusals}
 
 
 @blueprint.post("/sources/<name>/<any(pause, resume):verb>")

@@ -20,6 +20,7 @@ from fencepost.dashboard.charts.tiles import Tiles
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions, picker
+from fencepost.dashboard.ui.event_log import load_log_template_context
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -28,6 +29,7 @@ from fencepost.dashboard.ui.htmx import (
     render_list_and_push_url,
     render_page_or_fragment,
 )
+from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import (
     parse_event_and_switch_node,
     parse_path_id,
@@ -100,6 +102,9 @@ def show(subscription_id: str) -> Response:
         | read_health_and_backlog_context(id_)
         | read_detail_tab_context(id_, period, page_context["tab"])
     )
+    if is_portal_request():
+        log = LogFilter(DeliveryFilter(sub=(id_,), is_bound=True))
+        context |= load_log_template_context(log, is_short=True)
     charts = PeriodCharts(period)
     if page_context["tab"] == "activity":
         context["tiles"] = _build_tiles(
@@ -314,12 +319,12 @@ def read_detail_tab_context(
             ctx, IncidentFilter(sub=id_), limit=_MAX_RECENT_INCIDENTS
         )
         context["incidents"] = recent.rows
+    if is_portal_request():
+        return context | {"retries": read_retry_causes(period.filter_of_figure("retried"))}
     if tab != "activity":
         rows = ops.deliveries.list_delivery_page(
             ctx, list_filter, limit=_MAX_RECENT_DELIVERIES
         ).rows
-        if is_portal_request():
-            context["retries"] = read_retry_causes(period.filter_of_figure("retried"))
         return context | {"rows": rows, "drawn": DeliveryListRows(rows)}
     window = TimeWindow(ANY_TIME, g.now + HOUR) if period.is_automatic else period.window
     samples = ops.statistics.make_node_query_runner(ctx)(

@@ -15,12 +15,13 @@ from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
-from fencepost.dashboard.ui.event_log import LOG_PREVIEW_ROWS, load_log_template_context
+from fencepost.dashboard.ui.event_log import load_log_template_context
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
     render_list_and_push_url,
 )
+from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.dashboard.ui.periods import read_period
 from fencepost.dashboard.ui.subscription_table import (
@@ -30,6 +31,7 @@ from fencepost.dashboard.ui.subscription_table import (
     read_table_rows,
 )
 from fencepost.deliveries import filters
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import Page
 from fencepost.models import Subscription
 from fencepost.store.configuration import subscriptions
@@ -51,7 +53,9 @@ def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
     if is_portal_request():
         context = _portal_list_context()
-        context |= load_log_template_context(LOG_PREVIEW_ROWS, is_paged=False)
+        context |= load_log_template_context(
+            LogFilter(DeliveryFilter(is_bound=True)), is_short=True
+        )
     else:
         context = _operator_list_context()
     return render_list_and_push_url("subscriptions/list.html", url=context["here"], **context)

@@ -91,6 +91,9 @@ def index() -> Response:
                 request.args.get("before") or None, scope=_PAGE_CURSOR_SCOPE, field="before"
             ),
         )
+        if not (page.next or page.prev):
+            by_name = sorted(page.rows, key=lambda row: (row.name or row.id).casefold())
+            page = Page(by_name, None, None)
     rows = list(page.rows)
     if sort == "failing" and page.next and not page.prev:
         rows += _list_tenants_in_incidents(but={row.id for row in rows}, limit=limit)
@@ -126,13 +129,13 @@ def _list_tenants_in_incidents(*, but: Collection[str], limit: int) -> Sequence[
     """Return tenants of later pages that may be failing, so that the first page can show them."""
     unsettled = ops.incidents.list_incident_page(ctx, IncidentFilter(only="unsettled"), limit=limit)
     ids = sorted({each.tenant for each in unsettled.rows if each.tenant and each.tenant not in but})
-    found = tenants.search_tenants_by_id(ctx.conn, "", first=ids, limit=len(ids)) if ids else ()
+    found = tenants.search_tenants(ctx.conn, "", first=ids, limit=len(ids)) if ids else ()
     return [each for each in found if each.id in ids]
 
 
 def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
-    """Return the tenants whose id contains ``part``, with an exact match first."""
-    matches = tenants.search_tenants_by_id(
+    """Return the tenants with ``part`` in their id or name, with an exact id first."""
+    matches = tenants.search_tenants(
         current_request_connection(), part or "", first=first, limit=limit
     )
     with suppress(NotFoundError, InvalidInputError):
@@ -296,6 +299,15 @@ def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
     ended = ops.tenants.end_portal_sessions(ctx, tenant)
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
+
+
+@blueprint.post("/tenants/<tenant:tenant>/stop-mail")
+@requires_role("admin")
+def remove_portal_contact(tenant: str) -> BaseResponse:
+    """Stop the e-mail to somebody who asked for it in the portal."""
+    change = {"remove_portal_contacts": [request.form.get("address")]}
+    ops.tenants.update_tenant(ctx, tenants.get_tenant(ctx.conn, tenant).id, change)
+    return redirect_after_post(url_for(".show", tenant=tenant))
 
 
 def _tenant_limits_as_form_values(tenant: Tenant) -> dict[str, str]:

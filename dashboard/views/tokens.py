@@ -14,7 +14,7 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.dashboard.ui.names import load_tenant_names, parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access import identities
@@ -74,12 +74,12 @@ def _render_token_list(
 ) -> Response:
     tenant = g.actor.tenant or request.args.get("tenant") or None
     maximum = None if tenant else _MAX_TENANT_TOKENS_LISTED
+    tokens = identities.list_tokens(current_request_connection(), tenant=tenant, max_bound=maximum)
+    load_tenant_names(token.tenant for token in tokens)
     return render_page_or_fragment(
         "settings/tokens.html",
         status=status,
-        tokens=identities.list_tokens(
-            current_request_connection(), tenant=tenant, max_bound=maximum
-        ),
+        tokens=tokens,
         max_bound=maximum,
         children=children,
         roles=TOKEN_ROLES,

@@ -19,7 +19,7 @@ from fencepost.client import Fencepost
 # There is no login here. Your application takes the customer and the user from its session.
 CUSTOMERS = {
     "acme": {"name": "Acme Tools", "user": "u17", "user_name": "Acme's admin"},
-    "globex": {"name": "Globex Freight", "user": "u42", "user_name": "Globex's admin"},
+    "globex": {"name": "Globex", "user": "u42", "user_name": "Globex's admin"},
 }
 TABLE = """
 CREATE SCHEMA IF NOT EXISTS shop;
@@ -63,7 +63,11 @@ def portal_link(customer: str) -> dict[str, str]:
     """Make a link for the user who is logged in."""
     found = find(customer)
     link = fencepost.tenants.portal_link(
-        customer, user=found["user"], user_name=found["user_name"], tenant_name=found["name"]
+        customer,
+        user=found["user"],
+        user_name=found["user_name"],
+        user_email=f"admin@{customer}.example",
+        tenant_name=found["name"],
     )
     return {"url": link["url"]}
 

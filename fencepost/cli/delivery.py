@@ -35,6 +35,7 @@ from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
+from fencepost.store.configuration.tenants import read_tenant_name, read_tenant_names
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,
     SearchHit,
@@ -67,6 +68,7 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         choose_nodes_to_query(db, tenants, all_nodes=all_nodes)
         hits = ops.deliveries.search_all_nodes(db, text, tenant=tenant).hits
         outcomes = [] if as_json else [_describe_outcome(db, hit) for hit in hits]
+        tenant_names = read_tenant_names(db.conn, (hit.tenant for hit in hits))
         explanation = None if hits else ops.sources.explain_refused_event(db, text)
         if explanation:
             print_to_stderr(explanation)
@@ -86,7 +88,10 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         for hit, outcome in zip(hits, outcomes, strict=True)
     ]
     print_table_with_tenant_column(
-        ("kind", "id", "label", "created", "outcome"), rows, [hit.tenant for hit in hits]
+        ("kind", "id", "label", "created", "outcome"),
+        rows,
+        [hit.tenant for hit in hits],
+        tenant_names,
     )
 
 
@@ -149,6 +154,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         id_ = _switch_to_delivery_node(db, delivery_id)
         with db.snapshot_transaction():
             details = read_detailed_delivery(db.conn, id_)
+            tenant_name = read_tenant_name(db.conn, details.delivery.tenant)
     delivery = details.delivery
     timeline = details.timeline
     subscription = details.about.subscription
@@ -165,6 +171,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             "delivery": delivery.id,
             "event": f"{delivery.event_id} ({delivery.event_type})",
             "tenant": delivery.tenant or None,
+            "tenant name": tenant_name,
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
             "state": _describe_state_and_attempts(delivery),
             "received": details.received_at,

@@ -26,6 +26,7 @@ from fencepost.errors import (
 )
 from fencepost.models import source_name_from_event_host
 from fencepost.shapes.convert import event_json
+from fencepost.store.configuration.tenants import read_tenant_name
 from fencepost.store.history.deliveries import list_event_deliveries
 from fencepost.store.history.events import (
     get_event,
@@ -56,6 +57,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         refs = _read_refs_or_empty(db, event_id)
         finding = read_payload_check_failure(db.conn, event_id)
         filtered_out = list_filter_rejections(db.conn, event_id)
+        tenant_name = read_tenant_name(db.conn, event.tenant)
     if as_json:
         print_json(
             event_json(event, deliveries, refs=refs, schema_finding=finding, filtered=filtered_out)
@@ -66,6 +68,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
             "event": event.id,
             "type": event.event_type,
             "tenant": event.tenant,
+            "tenant name": tenant_name,
             "references": ", ".join(f"{name}:{value}" for name, value in refs.items()) or None,
             "content": f"{event.content_type}, {event.payload_bytes} bytes",
             "schema check": finding,

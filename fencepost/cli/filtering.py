@@ -29,6 +29,7 @@ from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
 )
+from fencepost.store.configuration.tenants import read_tenant_names
 from fencepost.store.rows import read_database_time
 from fencepost.text import capitalize_first
 
@@ -219,7 +220,10 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         for row in page.rows
     ]
     tenants = [row.tenant for row in page.rows]
-    print_table_with_tenant_column(("id", *columns), rows, tenants, references=references())
+    tenant_names = read_tenant_names(db.conn, tenants)
+    print_table_with_tenant_column(
+        ("id", *columns), rows, tenants, tenant_names, references=references()
+    )
     if next_cursor is not None:
         print_to_stderr(f"Next page: --after {next_cursor}")
 

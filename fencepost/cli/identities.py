@@ -31,6 +31,7 @@ from fencepost.shapes.convert import (
 )
 from fencepost.store.access.identities import get_user_by_name, list_tokens, list_users
 from fencepost.store.access.logins import list_sessions
+from fencepost.store.configuration.tenants import read_tenant_names
 from fencepost.text import format_count_with_noun
 
 _USERNAME_ARGUMENT = click.argument("name")
@@ -262,19 +263,20 @@ def token_list(*, tenant: str | None, as_json: bool) -> None:
     """List all tokens, including revoked and expired ones."""
     with open_session() as db:
         tokens = list_tokens(db.conn, tenant=tenant)
+        tenant_names = read_tenant_names(db.conn, (token.tenant for token in tokens))
     if as_json:
         print_json(
             {"data": [api_token_json(token) for token in tokens], "next": None, "prev": None}
         )
     else:
-        _print_tokens(tokens)
+        _print_tokens(tokens, tenant_names)
 
 
-def _print_tokens(tokens: list[ApiToken]) -> None:
+def _print_tokens(tokens: list[ApiToken], tenant_names: dict[str, str]) -> None:
     fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
     columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
     rows = [fields(token) for token in tokens]
-    print_table_with_tenant_column(columns, rows, [token.tenant for token in tokens])
+    print_table_with_tenant_column(columns, rows, [token.tenant for token in tokens], tenant_names)
 
 
 @token_command.command("remove", also="revoke", examples=("fencepost token remove ci",))
@@ -288,7 +290,8 @@ def remove_token(which: str, tenant: str | None) -> None:
     """
     with open_session() as db:
         tokens, children = ops.tokens.revoke_matching_tokens(db, which, tenant)
+        tenant_names = read_tenant_names(db.conn, (token.tenant for token in children))
     click.echo(f"Revoked {format_count_with_noun(len(tokens), 'token')} of {tokens[0].name}.")
     if children:
         click.echo("These tokens were made with it, and are still valid:")
-        _print_tokens(children)
+        _print_tokens(children, tenant_names)

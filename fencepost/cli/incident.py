@@ -38,6 +38,7 @@ from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
 )
+from fencepost.store.configuration.tenants import read_tenant_names
 from fencepost.store.health.incidents import IncidentFilter
 
 _INCIDENT_ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
@@ -80,6 +81,7 @@ def list_(
         incidents = ops.incidents.list_incident_page(db, scope, limit=limit).rows
         ids = {incident.subscription_id for incident in incidents}
         names = {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
+        tenant_names = read_tenant_names(db.conn, (incident.tenant for incident in incidents))
         lacks = {} if as_json else count_lacks(db, incidents, tenant)
     if as_json:
         print_json({"data": [incident_json(incident) for incident in incidents]})
@@ -92,6 +94,7 @@ def list_(
             for one in incidents
         ],
         [incident.tenant for incident in incidents],
+        tenant_names,
     )  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from fencepost.cli.terminal import (
     print_to_stderr,
 )
 from fencepost.models import Replay
+from fencepost.store.configuration.tenants import read_tenant_names
 from fencepost.store.sending import bulk
 
 
@@ -34,14 +35,19 @@ def list_(limit: int, *, as_json: bool) -> None:
     """List replays, newest first, with how many of their deliveries have arrived."""
     with open_session() as db:
         replays = ops.bulk.list_started_actions(db, Replay, limit=limit).rows
+        tenants = [
+            each.tenant or ", ".join(each.filter.get("tenant", ())) or None for each in replays
+        ]
+        tenant_names = read_tenant_names(db.conn, tenants)
     if as_json:
         from fencepost.shapes.convert import bulk_replay_json
 
         print_json({"data": [bulk_replay_json(each) for each in replays]})
         return
     columns = ("id", "state", "left", "queued", "delivered", "failed", "started", "reason")
-    tenants = [each.tenant or ", ".join(each.filter.get("tenant", ())) or None for each in replays]
-    print_table_with_tenant_column(columns, [_replay_table_row(each) for each in replays], tenants)
+    print_table_with_tenant_column(
+        columns, [_replay_table_row(each) for each in replays], tenants, tenant_names
+    )
     for each in replays:
         if each.state == "PAUSED" and each.paused_reason:
             print_to_stderr(explain_auto_pause(each))

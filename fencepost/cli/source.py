@@ -33,6 +33,7 @@ from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, S
 from fencepost.settings import values
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import convert
+from fencepost.store.configuration.tenants import read_tenant_names
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.rows import read_database_time
@@ -239,6 +240,7 @@ def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
     """List the rows that could not become events, newest first."""
     with open_session() as db:
         rows = ops.sources.list_refused_rows(db, name, limit=limit, code=code).rows
+        tenant_names = read_tenant_names(db.conn, (row.tenant for row in rows))
     if as_json:
         print_json({"data": [convert.refused_row_json(row) for row in rows]})
         return
@@ -246,6 +248,7 @@ def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
         ("id", "published", "type", "code", "reason"),
         [(row.id, row.published_at, row.event_type, row.code, row.reason) for row in rows],
         [row.tenant for row in rows],
+        tenant_names,
         retrying=[row.is_retrying for row in rows],
     )
 

@@ -53,6 +53,7 @@ from fencepost.store.configuration.secrets import (
     unseal_urls,
 )
 from fencepost.store.configuration.snapshot import read_all_subscriptions
+from fencepost.store.configuration.tenants import read_tenant_name, read_tenant_names
 from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
@@ -362,6 +363,7 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
     with open_session() as db:
         subs = read_all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
+        tenant_names = read_tenant_names(db.conn, (sub.tenant for sub in subs))
         healths = ops.health.read_health_ignoring_db_errors(db, subs)
     _warn_certificate_expiry(subs)
     if as_json:
@@ -387,6 +389,7 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
             for sub in subs
         ],
         [sub.tenant for sub in subs],
+        tenant_names,
     )
 
 
@@ -420,6 +423,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in list_public_keys(db.conn, sub.id)]
+        tenant_name = read_tenant_name(db.conn, sub.tenant)
         diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
     _print_warnings(url_warnings(url))
@@ -432,6 +436,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     facts = health_words.with_health_and_problems(
         json_object, diagnosis
     ) | _fields_as_shown_in_terminal(sub, public_keys)
+    facts["tenant_name"] = tenant_name
     print_name_value_lines({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")

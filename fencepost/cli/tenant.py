@@ -77,6 +77,11 @@ _RATE_LIMIT_OPTION = click.option(
     help="Requests per second to all its endpoints.",
 )
 _TENANT_FIELD_OPTIONS = combine_options(
+    click.option(
+        "--name",
+        metavar="TEXT|none",
+        help="Shown in place of its id. Portal links then no longer change it.",
+    ),
     _MAX_IN_FLIGHT_OPTION,
     _RATE_LIMIT_OPTION,
     click.option(
@@ -85,6 +90,13 @@ _TENANT_FIELD_OPTIONS = combine_options(
         multiple=True,
         metavar="ADDRESS|none",
         help="Who is told by e-mail when an endpoint fails. Repeatable; replaces the list.",
+    ),
+    click.option(
+        "--remove-portal-contact",
+        "remove_portal_contacts",
+        multiple=True,
+        metavar="ADDRESS",
+        help="Stop the e-mail to somebody who asked for it in the portal. Repeatable.",
     ),
     click.option(
         "--feature",
@@ -121,16 +133,18 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         print_json({"data": data, "next": None, "prev": None})
         return
     columns = ["tenant", "health", "max in flight", "per second"]
-    if any(each.node for each in tenants):
-        columns.append("node")
-    health_labels = {
-        each.id: health_words.health_as_one_word(each, healths.get(each.id)) for each in tenants
-    }
+    optional = [name for name in ("node", "name") if any(getattr(each, name) for each in tenants)]
     rows = [
-        (t.id, health_labels[t.id], t.max_in_flight, t.rate_limit_per_second, t.node)
-        for t in tenants
+        (
+            each.id,
+            health_words.health_as_one_word(each, healths.get(each.id)),
+            each.max_in_flight,
+            each.rate_limit_per_second,
+            *(getattr(each, name) for name in optional),
+        )
+        for each in tenants
     ]
-    print_table(columns, [row[: len(columns)] for row in rows])
+    print_table(columns + optional, rows)
     print_tenant_warnings(*(each.id for each in tenants))
 
 
@@ -196,7 +210,7 @@ def add(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> No
 )
 @combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
 def edit(tenant: str, *, as_json: bool, **limits: object) -> None:
-    """Change a tenant's contacts, features, or the limits that its subscriptions share.
+    """Change a tenant's name, contacts, features, or the limits that its subscriptions share.
 
     The tenant need not have an event or a subscription yet.
     """
@@ -235,7 +249,9 @@ def _tenant_changes_from_options(limits: Mapping[str, object]) -> dict[str, obje
 def _format_tenant_fields(
     facts: Mapping[str, Any], diagnosis: HealthDiagnosis | None
 ) -> dict[str, Any]:
-    lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
+    lists = {
+        name: ", ".join(facts[name]) or None for name in ("contacts", "portal_contacts", "features")
+    }
     fields = {**facts, **lists}
     if awaited := fields.pop("awaited_sources", None):
         fields["awaited_sources"] = ", ".join(awaited)
@@ -285,7 +301,8 @@ def resume(tenant: str, waiting: str | None) -> None:
 @_TENANT_ARGUMENT
 @_PORTAL_USER_ID_OPTION
 @click.option("--user-name", metavar="TEXT", help="That user's name, for the audit log.")
-@click.option("--tenant-name", metavar="TEXT", help="Shown in place of the tenant's id.")
+@click.option("--user-email", metavar="ADDRESS", help="Lets that user ask for e-mail.")
+@click.option("--tenant-name", metavar="TEXT", help="Names the tenant, unless --name has.")
 @click.option("--return-url", metavar="URL", help="Where the portal leads back to.")
 @click.option("--read-only", is_flag=True, help="Allow no changes, and show no secrets.")
 @click.option(

@@ -87,10 +87,12 @@ def print_table_with_tenant_column(
     columns: Sequence[str],
     rows: Sequence[Sequence[object]],
     tenants: Sequence[str | None],
+    tenant_names: Mapping[str, str],
     **extra_columns: Sequence[object],
 ) -> None:
-    """Print a table, plus a tenant column and the keyword columns, each only if it has a value."""
-    for name, values in {"tenant": tenants, **extra_columns}.items():
+    """Print a table, plus the tenant's columns and the keyword columns, if they have a value."""
+    names = [tenant_names.get(each or "") for each in tenants]
+    for name, values in {"tenant": tenants, **extra_columns, "tenant name": names}.items():
         if any(values):
             columns = (*columns, name)
             rows = [(*row, value) for row, value in zip(rows, values, strict=True)]

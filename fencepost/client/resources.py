@@ -576,7 +576,7 @@ class Tenants(_ApiResourceBase):
         return self._api.get(shapes.DetailedTenant, *self._url_path_segments(tenant))
 
     def update(self, tenant: OwnId, **limits: Unpack[shapes.TenantChange]) -> shapes.Tenant:
-        """Change the given limits, contacts or features. None clears one."""
+        """Change the given name, limits, contacts or features. None clears one."""
         return self._api.patch(shapes.Tenant, *self._url_path_segments(tenant), **limits)
 
     def delete(self, tenant: OwnId) -> None:

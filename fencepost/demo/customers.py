@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from fnmatch import fnmatch
 from random import Random
 from typing import Any, Final
+from uuid import NAMESPACE_OID, uuid5
 
 from fencepost.health.incidents import DOWN_AFTER
 
@@ -29,6 +30,7 @@ RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_
 """The retry schedule of most subscriptions, short enough for the user to watch it run out."""
 
 _FLAKY_SUCCEEDS_BY_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
+_SHORT_ID_LENGTH: Final = 8  # a whole UUID in a URL would be masked as a secret
 _GOLDEN_RATIO_FRACTION: Final = 0.618034
 
 
@@ -73,7 +75,12 @@ class DemoEndpoint:
     @property
     def url_path(self) -> str:
         """The endpoint's URL path, by which the demo also recognises its subscription."""
-        return f"/demo/{self.tenant}/{self.name}"
+        return f"/demo/{self.tenant[:_SHORT_ID_LENGTH]}/{self.name}"
+
+    @property
+    def tenant_name(self) -> str:
+        """The customer's name."""
+        return NAME_BY_TENANT[self.tenant]
 
     def subscribes_to(self, event_type: str) -> bool:
         """Return whether the endpoint subscribes to an event type."""
@@ -104,11 +111,11 @@ DOWN_ENDPOINT: Final = DemoEndpoint(
 # Generated history has no probes, so it holds only the time before this endpoint counts as down.
 BRIEF_OUTAGE: Final = Outage(SimulatedResponse(502, b"a deploy is under way\n"), DOWN_AFTER)
 RETURNING_ENDPOINT: Final = DemoEndpoint(
-    "zephyr-cargo", "tracking", outage=BRIEF_OUTAGE, retry_preset="three-days"
+    "1042", "tracking", outage=BRIEF_OUTAGE, retry_preset="three-days"
 )
-SLOW_ENDPOINT: Final = DemoEndpoint("initech", "warehouse", delay=1.2)
+SLOW_ENDPOINT: Final = DemoEndpoint("1007", "warehouse", delay=1.2)
 _RECOVERED_ENDPOINT: Final = DemoEndpoint(
-    "oakline-dental",
+    "1019",
     "billing",
     outage=Outage(
         SimulatedResponse(502, b"no healthy upstream\n", 0.3),
@@ -116,13 +123,25 @@ _RECOVERED_ENDPOINT: Final = DemoEndpoint(
         timedelta(hours=16.5),
     ),
 )
-_LOW_TRAFFIC_TENANTS: Final = """
-    alder-books birch-bikes brightwater cedar-clinic cobalt-tools copperleaf dunmore-hotels
-    elmstead fernhill foxglove granite-gym harbor-tea heron-travel ironbark juniper-hotels
-    kestrel-air larkspur linden-labs maple-motors marlow-freight nettle-foods northgate
-    orchard-pay pinebrook quarry-coffee redwing sable-outdoor tidewater upland-farms vesper-wines
-    willow-kids yarrow-health
-""".split()  # noqa: SIM905 - a list would take a line for each
+_LOW_TRAFFIC_NAMES: Final = """
+    Alder Books, Birch Bikes, Brightwater, Cedar Clinic, Cobalt Tools, Copperleaf, Dunmore Hotels,
+    Elmstead, Fernhill, Foxglove, Granite Gym, Harbor Tea, Heron Travel, Ironbark, Juniper Hotels,
+    Kestrel Air, Larkspur, Linden Labs, Maple Motors, Marlow Freight, Nettle Foods, Northgate,
+    Orchard Pay, Pinebrook, Quarry Coffee, Redwing, Sable Outdoor, Tidewater, Upland Farms,
+    Vesper Wines, Willow Kids, Yarrow Health
+""".split(",")  # noqa: SIM905 - a list would take a line for each
+_LOW_TRAFFIC_TENANTS: Final = {
+    str(1100 + 37 * n if n % 4 else uuid5(NAMESPACE_OID, name.strip())): name.strip()
+    for n, name in enumerate(_LOW_TRAFFIC_NAMES)
+}
+NAME_BY_TENANT: Final = {
+    FLAKY_ENDPOINT.tenant: "Acme Tools",
+    DOWN_ENDPOINT.tenant: "Globex",
+    RETURNING_ENDPOINT.tenant: "Zephyr Cargo",
+    SLOW_ENDPOINT.tenant: "Initech",
+    _RECOVERED_ENDPOINT.tenant: "Oakline Dental",
+    **_LOW_TRAFFIC_TENANTS,
+}
 _GENERIC_ENDPOINT_NAMES: Final = ("orders", "accounting", "crm", "shop", "shipping")
 
 ENDPOINTS: Final = (

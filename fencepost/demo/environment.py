@@ -23,8 +23,8 @@ def child_process_environ(receivers: ReceiverServer, shop_origins: str) -> dict[
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
-        f" The outage of {RETURNING_ENDPOINT.tenant} ends by itself."
-        f" [Repair or break {DOWN_ENDPOINT.tenant}'s server]({receivers.url})"
+        f" The outage of {RETURNING_ENDPOINT.tenant_name} ends by itself."
+        f" [Repair or break {DOWN_ENDPOINT.tenant_name}'s server]({receivers.url})"
     )
     environ = _DEFAULT_ENV_VARS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
     origins = environ.get("FENCEPOST_PORTAL_ORIGINS")

@@ -142,7 +142,8 @@ class LiveDemo:
             tell=self._tell,
         )
         self._show_delivery(
-            f"The events that waited for {RETURNING_ENDPOINT.tenant} are arriving, like this one:",
+            f"The events that waited for {RETURNING_ENDPOINT.tenant_name} are arriving,"
+            " like this one:",
             delivery,
         )
 

@@ -33,7 +33,7 @@ def run_outage_scenario(
 
     This only publishes events and repairs the server. The workers do the rest.
     """
-    name = f"{RETURNING_ENDPOINT.tenant}/{RETURNING_ENDPOINT.name}"
+    name = f"{RETURNING_ENDPOINT.tenant_name}/{RETURNING_ENDPOINT.name}"
     params = {"tenant": RETURNING_ENDPOINT.tenant}
     receivers.has_returned = False
     while not (incidents := fetch_column(conn(), _SQL.find_down_endpoint_incident, params)):

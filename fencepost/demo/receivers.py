@@ -126,7 +126,7 @@ class _ReceiverRequestHandler(BaseHTTPRequestHandler):
             action = "/repair"
             label = "Repair it"
         page = _REPAIR_PAGE_HTML.format(
-            title=f"The server of {DOWN_ENDPOINT.tenant}/{DOWN_ENDPOINT.name} is {state}",
+            title=f"The server of {DOWN_ENDPOINT.tenant_name}/{DOWN_ENDPOINT.name} is {state}",
             back_url=html.escape(self.server.back_url),
             action=action,
             label=label,

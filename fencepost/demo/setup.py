@@ -14,6 +14,7 @@ from fencepost.demo.customers import (
     DOWN_ENDPOINT,
     ENDPOINTS,
     EVENT_TYPES,
+    NAME_BY_TENANT,
     RETRY_SCHEDULE,
     TENANTS_WITH_PORTAL_LINKS,
     DemoEndpoint,
@@ -31,6 +32,7 @@ from fencepost.store.access.identities import make_portal_link
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.event_types import import_event_types, list_event_type_summaries
 from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.configuration.tenants import update_tenant
 from fencepost.store.connections import DatabaseRole
 from fencepost.store.fleet import read_fleet
 from fencepost.subscriptions.egress import EndpointEgressRules
@@ -68,6 +70,8 @@ def seed_database(
     specs = build_subscription_specs(rules, receivers.url)
     with connect("dashboard") as conn, conn.transaction():
         ids = subscribe_receivers(conn, keyring, rules, receivers.url, specs, actor=actor)
+        for tenant, name in NAME_BY_TENANT.items():
+            update_tenant(conn, tenant, {"name": name}, actor=actor)
         seed_event_catalogue(conn, actor=actor)
         is_fleet = bool(read_fleet(conn))
     dashboard_url = dashboard_url_from_bind(settings)
@@ -132,7 +136,7 @@ def subscribe_receivers(
         if (endpoint := _find_demo_endpoint(subscription))
     }
     retired = [
-        subscription for subscription in existing if subscription.name in _LEGACY_SUBSCRIPTION_NAMES
+        each for each in existing if _is_of_a_demo(each) and each not in demo_subscriptions.values()
     ]
     others = [
         subscription
@@ -164,6 +168,14 @@ def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_be
             " the demo's events; remove it, or give the demo another folder:"
             " FENCEPOST_HOME=/tmp/demo"
         )
+
+
+def _is_of_a_demo(subscription: Subscription) -> bool:
+    """Return whether an earlier version's demo may have made a subscription."""
+    url = urlsplit(subscription.endpoint_masked)
+    path = f"/demo/{subscription.tenant}/{subscription.name}"
+    is_ours = (url.hostname, url.path) == ("127.0.0.1", path)
+    return is_ours or subscription.name in _LEGACY_SUBSCRIPTION_NAMES
 
 
 def _find_demo_endpoint(subscription: Subscription) -> DemoEndpoint | None:

@@ -250,6 +250,7 @@ class Alert:
     """The judgement of its incident's outage, while it is open."""
     closed_because: str | None = None
     """A key of ``_UNRESOLVED``, if events still could not leave when it closed."""
+    tenant_name: str | None = None
 
     @property
     def summary(self) -> str:
@@ -259,7 +260,9 @@ class Alert:
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",
             time=format_duration(self.value * 1000),
-            subscription=qualified_subscription_name(self.tenant, self.subscription or ""),
+            subscription=qualified_subscription_name(
+                self.tenant, self.subscription or "", self.tenant_name
+            ),
             size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
             because=f": {self.note}" if self.note else "",

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -23,6 +24,7 @@ from fencepost.deliveries.reasons import (
 from fencepost.events import TENANT_WILDCARD
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, HealthStatus
 from fencepost.models import Tenant
+from fencepost.text import tenant_label
 
 WAIT_PROBLEM_THRESHOLD: Final = timedelta(minutes=1)
 """A wait that ends by itself counts as a problem only after this long."""
@@ -103,6 +105,7 @@ class SubscriptionHealthFacts(NamedTuple):
     waits: Sequence[Problem] = ()
     has_delivered: bool = False
     is_down: bool = False
+    tenant_name: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,11 +127,17 @@ class HealthDiagnosis:
     incident_id: UUID | None = None
     is_down: bool = field(default=False, compare=False)
     whose: Whose = Whose.THEIRS
+    tenant_name: str | None = None
 
     @property
     def subscription_full_name(self) -> str:
-        """The subscription's name, prefixed with its tenant."""
-        return qualified_subscription_name(self.tenant, self.name)
+        """The subscription's name, after its tenant's name and id."""
+        return qualified_subscription_name(self.tenant, self.name, self.tenant_name)
+
+    @property
+    def subscription_short_name(self) -> str:
+        """The same without the id, for a page that leads to the subscription."""
+        return qualified_subscription_name(self.tenant_name or self.tenant, self.name)
 
     @property
     def is_turned_off(self) -> bool:
@@ -171,35 +180,37 @@ def is_wait_too_long(seconds: float) -> bool:
     return seconds > WAIT_PROBLEM_THRESHOLD.total_seconds()
 
 
-def qualified_subscription_name(tenant: str | None, name: str) -> str:
+def qualified_subscription_name(
+    tenant: str | None, name: str, tenant_name: str | None = None
+) -> str:
     """Name a subscription for an operator. Two tenants may use the same name."""
-    return name if tenant in {None, TENANT_WILDCARD} else f"{tenant}/{name}"
+    if tenant is None or tenant == TENANT_WILDCARD:
+        return name
+    return f"{tenant_label(tenant, tenant_name)}/{name}"
 
 
 def diagnose_subscription(facts: SubscriptionHealthFacts) -> HealthDiagnosis:
     """Return a subscription's health: the worst of its pause, its incident and its waits."""
+    diagnose = partial(
+        HealthDiagnosis, name=facts.name, tenant=facts.tenant, tenant_name=facts.tenant_name
+    )
     incident = facts.trouble
     incident_id = incident.incident_id if incident else None
     if facts.pause:
-        problems = (facts.pause,)
-        return HealthDiagnosis(
-            HealthStatus.PAUSED, problems, facts.name, facts.tenant, incident_id=incident_id
-        )
+        return diagnose(HealthStatus.PAUSED, (facts.pause,), incident_id=incident_id)
     waits = [wait for wait in facts.waits if _is_wait_a_problem(wait, facts.now)]
     health = _health_from_delivery_waits(waits, facts)
     if incident is None or incident.health == HealthStatus.HEALTHY:
-        return HealthDiagnosis(health, _sort_problems_by_severity(waits), facts.name, facts.tenant)
-    return HealthDiagnosis(
+        return diagnose(health, _sort_problems_by_severity(waits))
+    return diagnose(
         min(health, HealthStatus(incident.health), key=_HEALTH_RANK_WORST_FIRST.__getitem__),
         _sort_problems_by_severity([*waits, incident.cause_as_problem]),
-        facts.name,
-        facts.tenant,
-        incident.failed,
-        incident.delivered,
-        incident.dead,
-        incident_id,
-        facts.is_down,
-        incident.whose,
+        failed=incident.failed,
+        delivered=incident.delivered,
+        dead=incident.dead,
+        incident_id=incident_id,
+        is_down=facts.is_down,
+        whose=incident.whose,
     )
 
 

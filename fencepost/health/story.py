@@ -96,6 +96,7 @@ class IncidentReport:
     newer_id: UUID | None = None
     is_down: bool = False
     next_request_at: datetime | None = None
+    tenant_name: str | None = None
 
     def describe_waiting(self, format_time: Callable[[datetime], str] = format_utc_minute) -> str:
         """Return sentences on what its events wait for, besides a pause."""
@@ -167,7 +168,8 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     """Say in one line where the incident stands."""
     incident = report.incident
     sub = report.subscription
-    name = sub.name if for_customer else qualified_subscription_name(incident.tenant, sub.name)
+    tenant = None if for_customer else incident.tenant
+    name = qualified_subscription_name(tenant, sub.name, report.tenant_name)
     if sub.removed_at:
         when = "" if incident.recovered_at else " while it failed"
         account = report.account.with_apart
@@ -361,7 +363,7 @@ class _IncidentTimelineBuilder:
         self, step: IncidentHistoryStep
     ) -> Iterator[IncidentTimelineEntry]:
         """Yield the entry that says who was notified by event. E-mails have their own entries."""
-        tenant = self._incident.tenant
+        tenant = self._report.tenant_name or self._incident.tenant
         endpoints = int(step.note or 0)
         others = "other endpoint" if endpoints == 1 else f"{endpoints} other endpoints"
         is_mailed = any(message.tenant for message in self._report.mail)

@@ -291,7 +291,7 @@ class Verdict:
         if count > 1:
             return f"{count:,} subscriptions"
         one = self.customers[next(iter(self.failing))]
-        return one.name if self.is_filtered else one.subscription_full_name
+        return one.name if self.is_filtered else one.subscription_short_name
 
     @property
     def is_their_side(self) -> bool:

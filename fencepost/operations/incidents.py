@@ -31,7 +31,7 @@ from fencepost.operations.audit import list_audit_entries
 from fencepost.operations.context import OperationContext
 from fencepost.operations.mail import list_mail_about_incident
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.configuration.tenants import is_tenant_paused
+from fencepost.store.configuration.tenants import is_tenant_paused, read_tenant_name
 from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
@@ -119,6 +119,7 @@ def read_incident_report(
         newer_id=incidents.find_newer_open_incident(conn, incident),
         is_down=is_down,
         next_request_at=next_request_at,
+        tenant_name=read_tenant_name(conn, tenant),
     )
 
 

@@ -54,7 +54,7 @@ def list_mail_about_incident(
     messages = mail.list_mail_about_incident(ctx.conn, incident_id, tenant, since)
     if ctx.caller.may_see_alert_addresses:
         return messages
-    # A tenant's contacts stay: whoever can read its incidents can read them on the tenant too.
+    # A tenant's addresses stay: whoever can read them here can read them on the tenant too.
     return [message if message.tenant else _without_alert_address(message) for message in messages]
 
 

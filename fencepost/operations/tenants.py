@@ -15,6 +15,7 @@ from fencepost.operations.context import OperationContext
 from fencepost.operations.fleet.tenants import require_erasure_scans_done, with_erasure_on_nodes
 from fencepost.operations.statistics import QueryBatch
 from fencepost.store.access import identities
+from fencepost.store.access.logins import PortalGuest
 from fencepost.store.configuration import tenants
 from fencepost.store.relay import erasures
 
@@ -41,7 +42,7 @@ def update_tenant(
     *,
     check: Callable[[Connection[Any]], None] | None = None,
 ) -> Tenant:
-    """Change a tenant's limits, contacts or features. ``check`` runs first, in the transaction."""
+    """Change a tenant's settings. ``check`` runs first, in the transaction."""
     with ctx.audited_transaction("tenant.update", id_, request_params=changes) as (conn, actor):
         if check:
             check(conn)
@@ -63,6 +64,12 @@ def make_portal_link(
         return identities.make_portal_link(
             conn, id_, base_url=base_url, origins=origins, actor=actor, parent=parent, **terms
         )
+
+
+def set_portal_contact(ctx: OperationContext, guest: PortalGuest, *, is_wanted: bool) -> None:
+    """Start or stop the tenant's e-mail to the address in a guest's link."""
+    with ctx.audited_transaction("tenant.mail", guest.tenant) as (conn, actor):
+        tenants.set_portal_contact(conn, guest, is_wanted=is_wanted, actor=actor)
 
 
 def end_portal_sessions(

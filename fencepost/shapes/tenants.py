@@ -16,7 +16,7 @@ from fencepost.access.identities import (
     MAX_PORTAL_LINK_TTL_SECONDS,
     SESSION_LIFETIME_SECONDS,
 )
-from fencepost.models import MAX_TENANT_CONTACTS, MAX_TENANT_FEATURES
+from fencepost.models import MAX_PORTAL_CONTACTS, MAX_TENANT_CONTACTS, MAX_TENANT_FEATURES
 from fencepost.shapes.common import LINE, Count, Moment, TenantId
 from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
@@ -40,6 +40,10 @@ class OnNode(TypedDict, total=False):
 class TenantChange(Limits, total=False):
     """The settings to change. Null clears one."""
 
+    name: Annotated[
+        HostName | None,
+        Meta(description="shown in place of its id; portal links then no longer change it"),
+    ]
     contacts: Annotated[
         Annotated[list[Address], Meta(max_length=MAX_TENANT_CONTACTS)] | None,
         Meta(description="who is told by e-mail when an endpoint fails; replaces the list"),
@@ -47,6 +51,10 @@ class TenantChange(Limits, total=False):
     features: Annotated[
         Annotated[list[Feature], Meta(max_length=MAX_TENANT_FEATURES)] | None,
         Meta(description="open the event types that name one of them; replaces the list"),
+    ]
+    remove_portal_contacts: Annotated[
+        list[Address],
+        Meta(max_length=MAX_PORTAL_CONTACTS, description="those that are to get no more e-mail"),
     ]
 
 
@@ -60,6 +68,7 @@ class Tenant(OnNode):
     """A customer of your application. Its subscriptions share the limits."""
 
     tenant: str
+    name: str | None
     state: Literal["active", "paused", "removing", "removed"]
     waiting: NotRequired[Backlogged]
     health: HealthWord
@@ -67,6 +76,9 @@ class Tenant(OnNode):
     max_in_flight: int | None
     rate_limit_per_second: float | None
     contacts: list[str]
+    portal_contacts: Annotated[
+        list[str], Meta(description="who asked for e-mail in the portal; only operators see them")
+    ]
     features: list[str]
     paused_reason: str | None
     created_at: Annotated[Moment | None, Meta(description="null if it has only events")]
@@ -98,8 +110,16 @@ class PortalTerms(PortalUser, total=False):
     """Whom a portal link is for, and its rights and lifetimes."""
 
     user_name: Annotated[str | None, Meta(description=f"for the audit log; needs `user`; {_LABEL}")]
+    user_email: Annotated[
+        str | None,
+        Meta(
+            description="their address, for which you vouch, so that they can ask for e-mail;"
+            " needs `user`; ignored if it is not valid"
+        ),
+    ]
     tenant_name: Annotated[
-        str | None, Meta(description=f"shown in place of the tenant's id; {_LABEL}")
+        str | None,
+        Meta(description=f"labels this login, and names the tenant unless `name` is set; {_LABEL}"),
     ]
     return_url: Annotated[
         str, Meta(description="where the portal leads back to; on one of its listed origins")

@@ -282,3 +282,18 @@ coalesce(to_regclass({name})::oid,
 -- name: is_our_relation(row)
 -- The application's tables may be in our schema, and have our prefix or our owner.
 {row}.relowner = {our_owner} AND {row}.relname ~ '^(webhook|fencepost)_'
+
+-- name: has_text_in_id_or_name
+(strpos(lower(t.id), lower(%(text)s)) > 0 OR strpos(lower(t.name), lower(%(text)s)) > 0)
+
+-- name: tenant_label
+-- The twin of tenant_label in text.py, for tenant n.
+CASE WHEN n.name <> n.id THEN n.name || ' (' || n.id || ')' ELSE n.id END
+
+-- name: mail_recipients
+-- Who gets the e-mail of tenant n.
+ARRAY(SELECT unnest(n.contacts) UNION SELECT c.value FROM jsonb_each_text(n.portal_contacts) c ORDER BY 1)
+
+-- name: is_mail_set_up
+-- Only workers need the mail server's setting. They may all be down for a while.
+EXISTS (SELECT FROM webhook_workers w WHERE w.sends_mail AND w.beat_at > fencepost_now() - interval '1 day')

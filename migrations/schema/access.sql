@@ -181,6 +181,7 @@ CREATE TABLE webhook_tenant_sessions (
     tenant_name text,
     return_url text,
     link_hash bytea,
+    host_user_email text,
     CONSTRAINT role_known CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
 );
 ALTER TABLE ONLY webhook_tenant_sessions

@@ -10,7 +10,7 @@ GRANT USAGE ON SCHEMA public TO fencepost_tenant;
 
 -- The schema's revision. Programs that need a revision below serves_from refuse to start.
 CREATE TABLE fencepost_schema_version (
-    version_num character varying(32) DEFAULT '0133'::character varying NOT NULL,
+    version_num character varying(32) DEFAULT '0134'::character varying NOT NULL,
     serves_from character varying(32) DEFAULT '0131'::character varying NOT NULL
 );
 ALTER TABLE ONLY fencepost_schema_version

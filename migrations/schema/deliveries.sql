@@ -373,6 +373,7 @@ CREATE TABLE webhook_workers (
     conventions jsonb DEFAULT '{}'::jsonb NOT NULL,
     environment text,
     failing_jobs jsonb DEFAULT '{}'::jsonb NOT NULL,
+    sends_mail boolean DEFAULT false NOT NULL,
     CONSTRAINT webhook_workers_state_check CHECK ((state = ANY (ARRAY['running'::text, 'draining'::text, 'stopped'::text])))
 );
 ALTER TABLE ONLY webhook_workers

@@ -512,7 +512,11 @@ GRANT UPDATE (items, attempts, next_attempt_at, last_error, sent_at)
 CREATE VIEW public_fencepost_tenant.webhook_mail AS
  SELECT id,
     tenant,
-    recipient,
+        CASE
+            WHEN (recipient = ANY (( SELECT t.contacts
+               FROM public_fencepost_tenant.webhook_tenants t)::text[])) THEN recipient
+            ELSE 'people of your team'::text
+        END AS recipient,
     items,
     attempts,
     next_attempt_at,

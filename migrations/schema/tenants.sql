@@ -1,6 +1,6 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
--- A customer's limits, pause and removal. Publishing needs no row; it appears with the first subscription, token or setting.
+-- A customer's name, limits, pause and removal. Publishing needs no row; it appears with the first subscription, token or setting. A link cannot change a fixed name. portal_contacts maps the application's users to their addresses.
 CREATE TABLE webhook_tenants (
     id text NOT NULL COLLATE pg_catalog."C",
     max_in_flight integer,
@@ -17,17 +17,23 @@ CREATE TABLE webhook_tenants (
     features text[] DEFAULT '{}'::text[] NOT NULL,
     told_reason text,
     former_features jsonb,
+    name text,
+    is_name_fixed boolean DEFAULT false NOT NULL,
+    portal_contacts jsonb DEFAULT '{}'::jsonb NOT NULL,
     CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT rate_is_positive CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT tenant_form CHECK (fencepost_is_tenant(id))
 );
 ALTER TABLE ONLY webhook_tenants
     ADD CONSTRAINT webhook_tenants_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_tenants_name ON webhook_tenants USING btree (lower(name) COLLATE "C") WHERE (name IS NOT NULL);
 CREATE INDEX webhook_tenants_paused ON webhook_tenants USING btree (id) WHERE ((paused_reason IS NOT NULL) AND (removed_at IS NULL));
 CREATE TRIGGER webhook_tenants_features BEFORE UPDATE OF features ON webhook_tenants FOR EACH ROW WHEN ((new.features IS DISTINCT FROM old.features)) EXECUTE FUNCTION webhook_keep_former_features();
 CREATE TRIGGER webhook_tenants_flow AFTER INSERT ON webhook_tenants FOR EACH ROW EXECUTE FUNCTION webhook_add_tenant_flow();
 CREATE TRIGGER webhook_tenants_forget_answers AFTER UPDATE ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_forget_answers();
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_forget_answers;
+CREATE TRIGGER webhook_tenants_name BEFORE UPDATE ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_name();
+ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_name;
 CREATE TRIGGER webhook_tenants_removal AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_note_removal();
 CREATE TRIGGER webhook_tenants_sources AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
 ALTER TABLE ONLY webhook_tenants
@@ -52,10 +58,65 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
         END AS paused_reason,
     (NULL::text COLLATE "C") AS node,
     contacts,
-    features
+    features,
+    name,
+    '{}'::jsonb AS portal_contacts
    FROM webhook_tenants
   WHERE (id = fencepost_tenant());
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenants TO fencepost_tenant;
+
+
+-- Erases a removed tenant's name, also from alerts and the operators' sent mail, and its portal contacts.
+CREATE FUNCTION webhook_erase_name() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF OLD.name IS NOT NULL THEN
+        UPDATE webhook_alerts a SET note = replace(a.note, format('%s (%s)', OLD.name, OLD.id), OLD.id)
+         WHERE strpos(a.note, OLD.name) > 0;
+        DELETE FROM webhook_mail m
+         WHERE m.tenant IS NULL AND m.next_attempt_at IS NULL AND strpos(m.items::text, format(' (%s)', OLD.id)) > 0;
+    END IF;
+    NEW.name := NULL;
+    NEW.is_name_fixed := false;
+    NEW.portal_contacts := '{}';
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_name() FROM PUBLIC;
+
+
+-- Starts or stops the mail to the address in a portal login. Returns false if the tenant has too many, or the login may not.
+CREATE FUNCTION webhook_set_portal_contact(guest uuid, is_wanted boolean, most integer) RETURNS boolean
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    person record;
+    wanted jsonb;
+BEGIN
+    SELECT t.id, t.portal_contacts, s.host_user, s.host_user_email INTO person
+      FROM webhook_tenant_sessions s JOIN webhook_tenants t ON t.id = s.tenant
+     WHERE s.tenant = fencepost_tenant() AND s.id = guest AND s.role <> 'viewer' AND s.host_user_email IS NOT NULL
+       AND t.removed_at IS NULL
+       FOR NO KEY UPDATE OF t;
+    IF NOT FOUND THEN
+        RETURN false;
+    END IF;
+    -- People who share an address share its tick.
+    SELECT coalesce(jsonb_object_agg(c.key, c.value), '{}') INTO wanted FROM jsonb_each_text(person.portal_contacts) c
+     WHERE c.key <> person.host_user AND c.value <> person.host_user_email;
+    IF is_wanted THEN
+        IF (SELECT count(*) FROM jsonb_object_keys(wanted)) >= most THEN
+            RETURN false;
+        END IF;
+        wanted := wanted || jsonb_build_object(person.host_user, person.host_user_email);
+    END IF;
+    UPDATE webhook_tenants t SET portal_contacts = wanted WHERE t.id = person.id;
+    RETURN true;
+END $$;
+REVOKE ALL ON FUNCTION webhook_set_portal_contact(guest uuid, is_wanted boolean, most integer) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_set_portal_contact(guest uuid, is_wanted boolean, most integer) TO fencepost_tenant;
 
 
 -- Whether a text may be stored as a tenant's id.

@@ -64,3 +64,25 @@ def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant, t
         fencepost.run("tenant", "show", tenant),
     ):
         assert result.stderr.count(f"{tenant!a} only looks like 'acme'") == 1
+
+
+def test_a_name_is_set_by_commands_and_files_and_shown_beside_the_id(fencepost, tmp_path):
+    def apply(entry):
+        (tmp_path / "a.yaml").write_text(f"tenants: [{{id: '17', {entry}}}]")
+        fencepost.run("apply", "-f", tmp_path / "a.yaml")
+        return fencepost.json("tenant", "show", "17")["name"]
+
+    fencepost.run(*ADD, "--tenant", "17")
+    fencepost.run("tenant", "link", "17", "--tenant-name", "Acme")
+    assert apply("max_in_flight: 3") == "Acme"
+    assert "Acme" not in fencepost.run("export").stdout
+    assert apply("name: Acme") == "Acme"
+    fencepost.run("tenant", "link", "17", "--tenant-name", "Other")
+    assert apply("max_in_flight: 4") == "Acme"
+    assert "name: Acme" in fencepost.run("export").stdout
+    fencepost.run("tenant", "edit", "17", "--name", "Acme Tools")
+    for noun in ("tenant", "subscription"):
+        row = fencepost.run(noun, "list").stdout.splitlines()[1]
+        assert "17" in row.split()
+        assert row.endswith("Acme Tools")
+    assert fencepost.json("tenant", "edit", "17", "--name", "none")["name"] is None

@@ -101,8 +101,10 @@ EDITS = [
         "tenant.update",
         "tenant edit {tenant} --max-in-flight 1",
         {"max_in_flight": 1},
+        {"max_in_flight": 1, "address": "kim@acme.test"},
         applied={"tenants": [{"id": "{tenant}", "max_in_flight": 1}]},
     ),
+    Edit("tenant.mail"),
     Edit("tenant.pause", "tenant pause {tenant}", reaches=()),
     Edit("tenant.resume", "tenant resume {tenant}", before="tenant paused"),
     Edit("tenant.remove", "tenant remove {tenant} --yes", reaches=()),
@@ -183,6 +185,10 @@ def prepare(records, keyring, edit, receiver):
     types = ["c.d"] if edit.before == "other types" else ["*"]
     with conn.transaction():
         tenants.create_tenant(conn, tenant, {}, node="b", actor="test")
+        conn.execute(
+            "UPDATE webhook_tenants SET portal_contacts = %s WHERE id = %s",
+            (json.dumps({"7": "kim@acme.test"}), tenant),
+        )
         id_ = records.subscription(
             tenant, tenant=tenant, url=f"{values['url']}/old", event_types=types
         ).id
@@ -222,6 +228,8 @@ class Interfaces:
         self._commands = Commands(environ, owner.url)
         self._operator, name = app.test_client(), f"admin-{uuid4().hex[:8]}"
         owner.records.user(name, "admin")
+        owner.records.beat()
+        owner.rows("UPDATE webhook_workers SET sends_mail = true, state = 'stopped'")
         login = {"csrf_token": form_token(self._operator.get("/login").text), "name": name}
         self._operator.post("/login", data=login | {"password": PASSWORD})
         token = form_token(self._operator.get("/settings").text)
@@ -238,7 +246,9 @@ class Interfaces:
         if interface == "page":
             return partial(self._post, self._operator, path, form)
         if interface == "portal":
-            customer = portal_client(self.app, self._records, values["tenant"])
+            customer = portal_client(
+                self.app, self._records, values["tenant"], user="7", user_email="kim@acme.test"
+            )
             return partial(self._post, customer, path, form)
         if interface == "apply":
             return partial(self._run, "apply -f -", json.dumps(filled(edit.applied, values)))

@@ -299,7 +299,7 @@ def test_delivery_actions_run_and_are_audited_on_the_deliverys_node(fleet, pair)
     assert b"in full" in base64.b64decode(pair.api.post(f"{at}/payload/reveal")["payload_base64"])
     for path in (at, f"/events/{event}"):
         assert "in full" in pair.browser.post(f"{path}/payload/reveal", data=form).text
-    assert str(pair.b) in guest.get("/portal/deliveries").text
+    assert str(pair.b) in guest.get("/portal/events").text
     page = guest.get(f"/portal{at}").text
     assert "in full" in page
     assert "Node" not in page

@@ -37,7 +37,7 @@ def test_portal_page_loads_if_the_owner_crashes_after_the_login_check(fleet, new
         fleet.a.crash()
 
     monkeypatch.setattr(auth, "bind_request_to_tenant", bind_then_crash)
-    assert customer.get("/portal/deliveries").status_code == 200
+    assert customer.get("/portal/events").status_code == 200
 
 
 def test_concurrent_pages_needing_two_nodes_do_not_deadlock_the_pools(fleet, new_app, monkeypatch):

@@ -837,3 +837,29 @@ def test_a_domain_is_encoded_by_idna_2008():
     for domain in ("a\u200db.example", "\ud800.example", "ü..example", "a" * 64 + ".example"):
         with pytest.raises(InvalidInputError):
             check_email_address(f"ops@{domain}", field="to")
+
+
+def test_portal_contacts_get_the_contacts_mail_once_each_under_the_tenants_name(db, at, inbox):
+    people = {
+        "1": "kim@acme.test",
+        "2": "kim@acme.test",
+        "3": "ops@acme.test",
+        "4": "lee@acme.test",
+    }
+    db.execute(
+        "UPDATE webhook_tenants SET name = 'Acme =?x <b>', portal_contacts = %s",
+        [json.dumps(people)],
+    )
+    queue(db, "erp fails")
+    with db.transaction():
+        tenants.update_tenant(db, "acme", {"remove_portal_contacts": ["lee@acme.test"]}, actor="a")
+    assert at(0) == ["[Acme = ?x <b> (acme)] erp fails"] * 2
+    assert sorted(each["To"] for each in inbox.messages) == ["kim@acme.test", "ops@acme.test"]
+    assert "Acme =?x &lt;b&gt; (acme)" in inbox.messages[0].get_body(["html"]).get_content()
+
+
+def test_a_portal_contact_alone_is_told_of_a_dead_letter(db, at):
+    set_contacts(db)
+    db.execute("""UPDATE webhook_tenants SET portal_contacts = '{"1": "kim@acme.test"}'""")
+    dead_letter(db, make_deliveries(db, make_subscription(db, tenant="acme", name="erp")))
+    assert at(DAY) == ["Your webhook endpoint erp has missed 1 event"]

@@ -192,7 +192,11 @@ def rows_of(page: str, id_: str) -> list[list[str]]:
 
 
 def matches(client: FlaskClient, url: str) -> str:
-    """Return the number of matches that a list page shows."""
+    """Return the number of matches that a list page shows, or of lines in the portal's log."""
+    if url.startswith("/portal/"):
+        page = client.get(url, follow_redirects=True)
+        assert page.status_code == 200, url
+        return str(page.text.count('data-testid="line"'))
     found = re.search(r"([\d,]+) match", client.get(url).text)
     assert found is not None, url
     return found[1]

@@ -244,13 +244,17 @@ def portal_page_paths(records: Records) -> PagePaths:
             f"{shown}/confirm/{name}" for name in ("test", "rotate-secret")
         ],
         "subscriptions.test_result": [f"{shown}/tests/{event}"],
-        "events.index": ["/events", "/events?show=failed", "/events?q=nothing-like-it"],
+        "events.index": [
+            "/events",
+            "/events?show=failed",
+            "/events?q=nothing-like-it",
+            f"/events?sub={sub}&type=invoice.*&from=-1d&replay={running.id}",
+        ],
         "events.show": [f"/events/{event}"],
         "incidents.index": ["/incidents"],
         "incidents.show": [f"/incidents/{going_on}", f"/incidents/{settled}"],
         "incidents.discard_missing_events": [f"/incidents/{going_on}/discard-missing"],
         "own_tokens.index": ["/tokens"],
-        "deliveries.index": ["/deliveries"],
         "deliveries.show": [f"/deliveries/{each}" for each in (failed, held, *played.values())],
         "deliveries.show_attempt": [f"/deliveries/{sent}/attempts/2"],
         "deliveries.confirm_action": [f"/deliveries/{sent}/confirm/replay"],
@@ -301,7 +305,7 @@ def pages(app: Flask, *, in_portal: bool = False) -> list[Rule]:
         and not rule.rule.startswith(("/_f/", "/api/"))
         and rule.endpoint not in NO_PAGES
         and (in_portal or not is_portal_only_view(app.view_functions[rule.endpoint]))
-        and (in_portal or rule.endpoint != "events.index")
+        and rule.endpoint != ("deliveries.index" if in_portal else "events.index")
     ]
 
 

@@ -23,7 +23,7 @@ _COUNTS_SOMETHING_ELSE = re.compile(
 )
 _UNIT = r" ?%| ?(ms|s|min|h|d|an? (minute|hour|day|week|month))\b"
 _COUNT = re.compile(rf"(?:^|: |\+|All )(\d[\d,]*)(?![\d,.:/-]|{_UNIT})")
-_LISTS = ("/deliveries", "/dlq")
+_LISTS = ("/deliveries", "/dlq", "/events")
 _LINKS_PER_TABLE = 6
 
 _READ_LINKS = """() => [...document.querySelectorAll("main a[href], .side a[href]")]
@@ -61,6 +61,8 @@ class Opened(NamedTuple):
 
 def open_list(page, url):
     text = " ".join(page.request.get(url).text().split())
+    if "/portal/" in url:  # its log has no count
+        return Opened(text.count('data-testid="line"'), Counter(), "Older events" not in text)
     summary = text.partition('data-testid="list-count"')[2].partition("</span>")[0]
     count = re.search(r"([\d,]+) match", summary)
     words = re.findall(r'<td class="outcome two"> ?<span> ?([^<]+?) ?<', text)

@@ -51,6 +51,7 @@ _T = TypeVar("_T")
 ALERT_EVENT_TYPE_GLOB: Final = "fencepost.*"
 _UNSET_TENANT_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
 DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
+    "name": None,
     **_UNSET_TENANT_LIMITS,
     "contacts": [],
     "features": [],
@@ -58,7 +59,7 @@ DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
 }
 """A tenant's default settings.
 
-Contacts, features and a pause change only if the file lists them, as applications set them by API.
+All but the limits change only if the file lists them, because applications set them by API.
 """
 _STATE_BY_BOOLEAN_FIELD: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""

@@ -52,7 +52,7 @@ from fencepost.store.history.audit import (
 )
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_one, read_database_time
-from fencepost.text import check_single_line_text
+from fencepost.text import check_email_address, check_single_line_text
 
 _SQL = load_named_statements("access/identities.sql")
 _UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
@@ -464,6 +464,7 @@ def make_portal_link(
     session_expires_in: int = SESSION_LIFETIME_SECONDS,
     user: str | None = None,
     user_name: str | None = None,
+    user_email: str | None = None,
     tenant_name: str | None = None,
     return_url: str | None = None,
     origins: Collection[str] = (),
@@ -474,6 +475,8 @@ def make_portal_link(
 
     Neither the link nor its session outlasts the expiry of ``parent``, the token that makes it.
     ``user`` is the application's id for the person. ``return_url`` must be on one of ``origins``.
+    ``tenant_name`` names the tenant, unless an operator has. The person's mail moves to
+    ``user_email``, unless the link is read-only.
     """
     require_transaction(conn)
     token = secrets.token_urlsafe(32)
@@ -481,8 +484,9 @@ def make_portal_link(
     user_name = fit_display_name(user_name)
     if return_url is not None and not return_url.strip():
         return_url = None
-    if user_name is not None and user is None:
-        raise InvalidInputError("user", "user_name needs user, your id for that person")
+    for field_name, value in {"user_name": user_name, "user_email": user_email}.items():
+        if value and user is None:
+            raise InvalidInputError("user", f"{field_name} needs user, your id for that person")
     if return_url is not None and not is_url_in_origins(return_url, origins):
         raise InvalidInputError(
             "return_url",
@@ -492,6 +496,7 @@ def make_portal_link(
     params = {
         "user": user,
         "user_name": user_name,
+        "user_email": _usable_address(user_email),
         "tenant_name": fit_display_name(tenant_name),
         "return_url": return_url,
         "token_hash": hash_session_token(token),
@@ -501,6 +506,10 @@ def make_portal_link(
         "session_life": timedelta(seconds=session_expires_in),
         "ends_by": parent and parent.expires_at,
     }
+    if params["tenant_name"]:
+        conn.execute(_SQL.adopt_name_of_link, params)
+    if params["user_email"] and not read_only:
+        conn.execute(_SQL.adopt_address_of_link, params)
     row = conn.execute(_SQL.make_portal_link, params).fetchone()
     if row is None:
         raise _tenant_removed_error(tenant)
@@ -529,6 +538,14 @@ def end_portal_sessions(
         affected=ended_count,
     )  # fmt: skip
     return ended_count
+
+
+def _usable_address(address: str | None) -> str | None:
+    """Return None for an address that we cannot write to. It must not cost a user the portal."""
+    try:
+        return check_email_address(address, field="user_email")
+    except InvalidInputError:
+        return None
 
 
 def _check_portal_user(user: str | None) -> str | None:

@@ -111,6 +111,16 @@ UPDATE {tokens} SET revoked_at = fencepost_now()
  WHERE id = %(id)s AND revoked_at IS NULL
 RETURNING {token_columns}
 
+-- name: adopt_name_of_link
+-- This comes before the link, whose trigger shares the row's lock. Two links that then changed it would deadlock.
+INSERT INTO webhook_tenants AS t (id, name) VALUES (%(tenant)s, %(tenant_name)s)
+    ON CONFLICT (id) DO UPDATE SET name = excluded.name
+ WHERE t.name IS DISTINCT FROM excluded.name AND NOT t.is_name_fixed AND t.removed_at IS NULL
+
+-- name: adopt_address_of_link
+UPDATE webhook_tenants SET portal_contacts = portal_contacts || jsonb_build_object(%(user)s::text, %(user_email)s::text)
+ WHERE id = %(tenant)s AND portal_contacts ->> %(user)s::text <> %(user_email)s
+
 -- name: make_portal_link
 WITH expired AS (
     DELETE FROM webhook_tenant_sessions
@@ -118,10 +128,10 @@ WITH expired AS (
                            ORDER BY expires_at LIMIT 100 FOR UPDATE SKIP LOCKED)
 )
 INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by,
-                                     host_user, host_user_name, tenant_name, return_url)
+                                     host_user, host_user_name, host_user_email, tenant_name, return_url)
 VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s),
         %(session_life)s, %(ends_by)s,
-        %(user)s, %(user_name)s, %(tenant_name)s, %(return_url)s)
+        %(user)s, %(user_name)s, %(user_email)s, %(tenant_name)s, %(return_url)s)
 RETURNING id, expires_at
 
 -- name: end_portal_sessions

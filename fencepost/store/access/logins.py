@@ -73,6 +73,9 @@ class PortalGuest:
     tenant_name: str | None = None
     return_url: str | None = None
     link_hash: bytes | None = field(default=None, repr=False)
+    user_email: str | None = field(default=None, repr=False)
+    # Whether that address gets the tenant's mail. None without an address or a mail server.
+    mail: Literal["on", "off", "contact"] | None = None
 
     @property
     def name(self) -> str:

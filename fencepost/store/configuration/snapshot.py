@@ -49,7 +49,7 @@ def read_all_event_types(conn: Connection[Any]) -> list[EventType]:
 
 
 def read_all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
-    """Return the limits, contacts, features and pause of the tenants that have any."""
+    """Return the name, limits, contacts, features and pause of the tenants that have any."""
     rows = conn.cursor(row_factory=dict_row).execute(_SQL.read_all_tenant_settings)
     return {row.pop("id"): row for row in rows}
 

@@ -10,10 +10,11 @@ SELECT set_config(name, '2min', true)
 SELECT pg_advisory_xact_lock(hashtextextended('fencepost apply ' || current_schema(), 0))
 
 -- name: read_all_tenant_settings
-SELECT id, max_in_flight, rate_limit_per_second, contacts, features, paused_reason IS NOT NULL AS paused
+SELECT id, CASE WHEN is_name_fixed THEN name END AS name,
+       max_in_flight, rate_limit_per_second, contacts, features, paused_reason IS NOT NULL AS paused
   FROM webhook_tenants
  WHERE removed_at IS NULL
-   AND (num_nonnulls(max_in_flight, rate_limit_per_second, paused_reason) > 0 OR contacts || features <> '{}')
+   AND (num_nonnulls(max_in_flight, rate_limit_per_second, paused_reason) > 0 OR contacts || features <> '{}' OR is_name_fixed)
  ORDER BY id
 
 -- name: read_removed_tenant_ids

@@ -6,7 +6,7 @@ NotFoundError. Every change needs a transaction and writes to the audit log in i
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -14,11 +14,13 @@ import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
+from fencepost.access.identities import MAX_PORTAL_DISPLAY_NAME_LENGTH
 from fencepost.catalogue.entries import check_feature_flag_name
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant_id
 from fencepost.models import (
+    MAX_PORTAL_CONTACTS,
     MAX_ROWS_COUNTED,
     MAX_TENANT_CONTACTS,
     MAX_TENANT_FEATURES,
@@ -27,6 +29,7 @@ from fencepost.models import (
     TenantHealthStats,
 )
 from fencepost.store.access import identities
+from fencepost.store.access.logins import PortalGuest
 from fencepost.store.fleet import read_fleet
 from fencepost.store.history.audit import (
     require_transaction,
@@ -36,11 +39,11 @@ from fencepost.store.history.audit import (
 from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import refusals
-from fencepost.store.rows import fetch_all, fetch_one, fetch_value
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.subscriptions.spec import parse_tenant_limits
-from fencepost.text import check_email_address
+from fencepost.text import check_email_address, check_single_line_text
 
 _SQL = load_named_statements("configuration/tenants.sql")
 
@@ -48,14 +51,17 @@ ERASE_BATCH_SIZE: Final = 500
 
 
 def validate_tenant_settings(settings: Mapping[str, object]) -> dict[str, Any]:
-    """Validate those of a tenant's limits, contacts and features that are given."""
+    """Validate those of a tenant's name, limits, contacts and features that are given."""
     list_rules = {
         "contacts": (check_email_address, MAX_TENANT_CONTACTS),
         "features": (check_feature_flag_name, MAX_TENANT_FEATURES),
+        "remove_portal_contacts": (check_email_address, MAX_PORTAL_CONTACTS),
     }
     checked: dict[str, Any] = parse_tenant_limits(
-        {k: v for k, v in settings.items() if k not in list_rules}
+        {k: v for k, v in settings.items() if k not in {"name", *list_rules}}
     )
+    if "name" in settings:
+        checked["name"] = _check_tenant_name(settings["name"])
     for name in list_rules.keys() & settings.keys():
         check, maximum = list_rules[name]
         values = settings[name] or []
@@ -63,6 +69,28 @@ def validate_tenant_settings(settings: Mapping[str, object]) -> dict[str, Any]:
             raise InvalidInputError(name, f"{name} must be a list of at most {maximum}")
         checked[name] = sorted({check(each, field=name) for each in values})
     return checked
+
+
+def _check_tenant_name(name: object) -> str | None:
+    if name in (None, ""):
+        return None
+    return check_single_line_text(name, field="name", max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH)
+
+
+def read_tenant_names(conn: Connection[Any], ids: Iterable[str | None]) -> dict[str, str]:
+    """Return the names of those of these tenants that have one."""
+    wanted = list({id_ for id_ in ids if id_})
+    return dict(conn.execute(_SQL.read_tenant_names, {"ids": wanted}).fetchall()) if wanted else {}
+
+
+def read_tenant_name(conn: Connection[Any], id_: str | None) -> str | None:
+    """Return a tenant's name, if there is a tenant and it has one."""
+    return read_tenant_names(conn, [id_]).get(id_ or "")
+
+
+def find_tenants_named(conn: Connection[Any], name: str, *, limit: int) -> list[str]:
+    """Return the ids of the tenants that have this name, in any case."""
+    return fetch_column(conn, _SQL.find_tenants_named, {"name": name, "limit": limit})
 
 
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
@@ -97,16 +125,12 @@ def list_tenants(
     )
 
 
-def search_tenants_by_id(
-    conn: Connection[Any], id_substring: str, *, first: Sequence[str] = (), limit: int
+def search_tenants(
+    conn: Connection[Any], text: str, *, first: Sequence[str] = (), limit: int
 ) -> Sequence[Tenant]:
-    """Return the tenants that match ``id_substring``: those in ``first``, then the rest by id."""
-    return fetch_all(
-        conn,
-        Tenant,
-        _SQL.search_tenants_by_id,
-        {"part": id_substring, "first": list(first), "limit": limit},
-    )
+    """Return the tenants with ``text`` in their id or name: those in ``first``, then by name."""
+    params = {"text": text, "first": list(first), "limit": limit}
+    return fetch_all(conn, Tenant, _SQL.search_tenants, params)
 
 
 def read_health_and_erasure(
@@ -178,7 +202,7 @@ def require_erasure_scan_done(conn: Connection[Any], tenant: str) -> None:
 def update_tenant(
     conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
-    """Change a tenant's limits, contacts or features, creating it if needed.
+    """Change a tenant's name, limits, contacts or features, creating it if needed.
 
     A value of None clears that setting.
     """
@@ -187,6 +211,24 @@ def update_tenant(
         _register_and_lock_tenant(conn, check_tenant_id(tenant))
     _save_tenant_settings(conn, _lock_unremoved_tenant(conn, tenant), limits)
     return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)
+
+
+def set_portal_contact(
+    conn: Connection[Any], guest: PortalGuest, *, is_wanted: bool, actor: str
+) -> None:
+    """Start or stop the e-mail to the address in a guest's link.
+
+    Raises ConflictError if the tenant has too many portal contacts.
+    """
+    params = {"guest": guest.id, "is_wanted": is_wanted, "maximum": MAX_PORTAL_CONTACTS}
+    if not fetch_value(conn, _SQL.set_portal_contact, params):
+        raise ConflictError(
+            f"{MAX_PORTAL_CONTACTS} people of your team get this mail already, which is the limit."
+        )
+    asked = {"wanted": is_wanted}
+    write_audit_entry(
+        conn, actor=actor, action="tenant.mail", target=guest.tenant, params=asked, affected=1
+    )
 
 
 def is_tenant_paused(conn: Connection[Any], id_: str | None) -> bool:
@@ -330,7 +372,9 @@ def _lock_unremoved_tenant(conn: Connection[Any], tenant: str) -> Tenant:
 def _save_tenant_settings(
     conn: Connection[Any], current: Tenant, limits: Mapping[str, object]
 ) -> None:
-    conn.execute(_SQL.save_tenant_settings, {**asdict(current), **limits})
+    params = {**asdict(current), "remove_portal_contacts": [], **limits}
+    params["is_name_fixed"] = bool(limits["name"]) if "name" in limits else None
+    conn.execute(_SQL.save_tenant_settings, params)
 
 
 def _audit_and_reload_tenant(

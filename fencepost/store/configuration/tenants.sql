@@ -3,7 +3,14 @@
 -- name: tenant_columns
 id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at,
 coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node,
-coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features
+coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features,
+t.name, ARRAY(SELECT DISTINCT c.value FROM jsonb_each_text(t.portal_contacts) c ORDER BY 1) AS portal_contacts
+
+-- name: read_tenant_names
+SELECT id, name FROM webhook_tenants WHERE id = ANY (%(ids)s) AND name IS NOT NULL
+
+-- name: find_tenants_named
+SELECT id FROM webhook_tenants WHERE lower(name) COLLATE "C" = lower(%(name)s) AND name IS NOT NULL ORDER BY id LIMIT %(limit)s
 
 -- name: get_tenant
 SELECT {tenant_columns}
@@ -33,13 +40,13 @@ SELECT {tenant_columns}
   LEFT JOIN webhook_tenants t USING (id)
  ORDER BY {order}
 
--- name: search_tenants_by_id
+-- name: search_tenants
 -- Search only the tenants that have a row. A tenant that only has events can be found by its full id, with get_tenant.
 SELECT {tenant_columns}
-  FROM webhook_tenants t
- WHERE t.removed_at IS NULL AND strpos(lower(t.id), lower(%(part)s)) > 0
- ORDER BY array_position(%(first)s::text[], t.id::text COLLATE "C"), t.id
- LIMIT %(limit)s
+  FROM (SELECT * FROM webhook_tenants t
+         WHERE t.removed_at IS NULL AND {has_text_in_id_or_name}
+         ORDER BY array_position(%(first)s::text[], t.id::text COLLATE "C"), coalesce(t.name, t.id) COLLATE "C", t.id
+         LIMIT %(limit)s) t
 
 -- name: read_tenant_health
 -- last_success_at is exact if the success is among the tenant's newest 1000 deliveries. Otherwise the statistics
@@ -111,8 +118,14 @@ UPDATE webhook_tenants SET removed_at = NULL, erased_at = NULL, created_at = fen
 
 -- name: save_tenant_settings
 UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s,
-       contacts = %(contacts)s, features = %(features)s
+       contacts = %(contacts)s, features = %(features)s,
+       name = %(name)s, is_name_fixed = coalesce(%(is_name_fixed)s, is_name_fixed),
+       portal_contacts = portal_contacts - ARRAY(SELECT c.key FROM jsonb_each_text(portal_contacts) c
+                                                  WHERE c.value = ANY (%(remove_portal_contacts)s))
  WHERE id = %(id)s
+
+-- name: set_portal_contact
+SELECT webhook_set_portal_contact(%(guest)s, %(is_wanted)s, %(maximum)s::integer)
 
 -- name: pause_tenant
 UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now()
@@ -143,7 +156,7 @@ UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
    AND (tenant = %(id)s OR filter -> 'tenant' = jsonb_build_array(%(id)s::text))
 
 -- name: remove_tenant
--- Setting removed_at fires a trigger that starts the erasure.
+-- Setting removed_at fires triggers that erase the name and start the erasure of the rest.
 -- The pause and limits are cleared, because they would only delay ending the tenant's deliveries.
 UPDATE webhook_tenants
    SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,

@@ -145,8 +145,8 @@ SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
 -- name: check_tenant_paused
 -- The paused tenant that has kept a delivery waiting the longest, and how many others there are.
 SELECT NULL::uuid AS subscription_id, w.seconds AS value,
-       CASE count(*) OVER () WHEN 1 THEN format('tenant %%s is paused', n.id)
-            ELSE format('tenant %%s and %%s more are paused', n.id, count(*) OVER () - 1) END AS note
+       CASE count(*) OVER () WHEN 1 THEN format('tenant %%s is paused', {tenant_label})
+            ELSE format('tenant %%s and %%s more are paused', {tenant_label}, count(*) OVER () - 1) END AS note
   FROM webhook_tenants n
  CROSS JOIN LATERAL (
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
@@ -250,7 +250,7 @@ SELECT cardinality(webhook_held_types()) > 0
 -- A worker of 0.7.0 stores no closed_because.
 a.id, a.kind, nullif(a.subscription_id, {all_subscriptions_id}) AS subscription_id,
 s.name AS subscription, a.value, a.note, a.since,
-a.opened_at, a.closed_at, s.tenant,
+a.opened_at, a.closed_at, s.tenant, (SELECT n.name FROM webhook_tenants n WHERE n.id = s.tenant) AS tenant_name,
 a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
 CASE WHEN coalesce(s.removed_at, CASE WHEN s.state = 'paused' THEN s.paused_at END) <= a.closed_at THEN 'stop'
      ELSE a.closed_because END AS closed_because,

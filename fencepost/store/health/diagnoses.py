@@ -197,10 +197,11 @@ def _diagnose_from_incidents(
     diagnoses = {}
     unlisted_counts = Counter[str]()
     rows = conn.execute(_SQL.diagnose_from_incidents, params, binary=True)
-    for unlisted_count, id_, name, tenant, *incident_columns in rows:
+    for unlisted_count, id_, name, tenant, tenant_name, *incident_columns in rows:
+        trouble = IncidentSummary(*incident_columns)
         result = diagnosis.diagnose_subscription(
             SubscriptionHealthFacts(
-                _PLACEHOLDER_NOW, name, tenant, trouble=IncidentSummary(*incident_columns)
+                _PLACEHOLDER_NOW, name, tenant, trouble=trouble, tenant_name=tenant_name
             )
         )
         if unlisted_count:
@@ -291,16 +292,17 @@ def _diagnose_subscription_batch(
         _SQL.read_pauses_and_incidents,
         params | {"waiting": encode_uuid_array(waits)},
     ).fetchall()
-    for id_, name, tenant, pause, paused_at, has_delivered, is_down, *incident_columns in rows:
+    for id_, name, tenant, tenant_name, pause, paused_at, has_delivered, is_down, *incident in rows:
         facts_by_id[id_] = SubscriptionHealthFacts(
             now,
             name,
             tenant,
             pause=Problem(reason_for_code(pause), paused_at) if pause else None,
-            trouble=IncidentSummary(*incident_columns) if incident_columns[0] else None,
+            trouble=IncidentSummary(*incident) if incident[0] else None,
             waits=waits.get(id_, ()),
             has_delivered=has_delivered,
             is_down=is_down,
+            tenant_name=tenant_name,
         )
     if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_unreplicated_subscriptions):
         for id_, tenant, since in conn.execute(_SQL.read_unreplicated_subscriptions, params):

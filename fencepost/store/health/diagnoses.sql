@@ -3,7 +3,7 @@
 -- and idle subscriptions add nothing to the cost of finding the unhealthy ones.
 
 -- name: read_pauses_and_incidents
-SELECT s.id, s.name, s.tenant,
+SELECT s.id, s.name, s.tenant, n.name,
        CASE WHEN s.off_at IS NOT NULL THEN 'off' WHEN {is_tenant_paused} THEN 'tenant_paused'
             WHEN s.state = 'paused' THEN 'paused' END AS pause,
        coalesce(s.off_at, CASE WHEN {is_tenant_paused} THEN n.paused_at
@@ -48,10 +48,12 @@ WITH ranked AS MATERIALIZED (
                 > %(named)s AS is_other
       FROM ({unhealthy_incidents_subquery}) i
 )
-SELECT 0, i.subscription_id, i.name, i.tenant, {incident_health_columns} FROM ranked i WHERE i.is_other IS NOT TRUE
+SELECT 0, i.subscription_id, i.name, i.tenant, (SELECT n.name FROM webhook_tenants n WHERE n.id = i.tenant),
+       {incident_health_columns}
+  FROM ranked i WHERE i.is_other IS NOT TRUE
 UNION ALL
 (SELECT DISTINCT ON (i.health, i.cause) count(*) OVER (PARTITION BY i.health, i.cause),
-        i.subscription_id, i.name, i.tenant, {incident_health_columns}
+        i.subscription_id, i.name, i.tenant, NULL, {incident_health_columns}
    FROM ranked i WHERE i.is_other)
 
 -- name: incident_health_columns

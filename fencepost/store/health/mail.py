@@ -55,13 +55,14 @@ class QueuedMessage:
     created_at: datetime
     is_wanted: bool  # false if the recipient is no longer among the tenant's contact addresses
     is_test: bool = False
+    tenant_name: str | None = None
 
 
 # Queueing messages. These statements are not prepared: a plan from a short queue reads all of it.
 
 
 def queue_mail_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailItem]) -> None:
-    """Queue items for each of a tenant's contacts."""
+    """Queue items for each of a tenant's contacts and portal contacts."""
     contacts = fetch_value(conn, _SQL.read_tenant_contacts, {"tenant": tenant}) or ()
     _queue_mail_for_recipients(conn, tenant, contacts, items, TENANT_RATE_LIMIT)
 

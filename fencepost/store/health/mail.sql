@@ -1,7 +1,7 @@
 -- The e-mail queue. A message's created_at is the time for which it was first scheduled.
 
 -- name: read_tenant_contacts
-SELECT contacts FROM webhook_tenants WHERE id = %(tenant)s
+SELECT {mail_recipients} FROM webhook_tenants n WHERE id = %(tenant)s
 
 -- name: lock_operator_mail_queue
 -- Serialize changes to the e-mail queued for operators,
@@ -74,8 +74,8 @@ UPDATE webhook_mail SET attempts = attempts + 1, next_attempt_at = fencepost_now
  WHERE id = %(id)s
 RETURNING id, tenant, recipient, items, attempts, created_at, is_test,
           tenant IS NULL
-          OR coalesce(recipient = ANY ((SELECT c.contacts FROM webhook_tenants c WHERE c.id = tenant)::text[]),
-                      false) AS is_wanted
+          OR EXISTS (SELECT FROM webhook_tenants n WHERE n.id = tenant AND recipient = ANY ({mail_recipients})) AS is_wanted,
+          (SELECT n.name FROM webhook_tenants n WHERE n.id = tenant) AS tenant_name
 
 -- name: renew_lease
 UPDATE webhook_mail SET next_attempt_at = fencepost_now() + %(lease)s WHERE id = %(id)s AND attempts = %(attempts)s

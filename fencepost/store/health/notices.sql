@@ -103,8 +103,9 @@ SELECT {endpoint_columns}, 'recovered' AS kind, 'complete' AS reason,
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 due AS MATERIALIZED (
-    SELECT s.tenant, s.contacts, tstzrange(oldest.dead_at, (SELECT now FROM t) - %(tell_after)s) AS period
-      FROM (SELECT id AS tenant, contacts, created_at FROM webhook_tenants) s
+    SELECT s.tenant, s.has_contacts, tstzrange(oldest.dead_at, (SELECT now FROM t) - %(tell_after)s) AS period
+      FROM (SELECT id AS tenant, created_at, cardinality(contacts) > 0 OR portal_contacts <> jsonb_build_object() AS has_contacts
+              FROM webhook_tenants) s
       LEFT JOIN webhook_dead_letter_mail m USING (tenant)
      CROSS JOIN LATERAL (
            SELECT d.dead_at FROM webhook_deliveries d
@@ -127,7 +128,7 @@ untold AS MATERIALIZED (
            SELECT min(d.dead_at) OVER () AS since, count(*) OVER () AS dead_letters, d.status, d.error
              FROM ({untold_dead_letters_subquery}) d
             ORDER BY d.dead_at DESC LIMIT 1) dead
-     WHERE due.contacts <> ARRAY[]::text[]
+     WHERE due.has_contacts
 ),
 checked AS (
     INSERT INTO webhook_dead_letter_mail (tenant, checked_until, mailed_at)

@@ -76,9 +76,8 @@ def write_audit_entry(
         affected: the number of objects changed.
         outcome: ``done``, ``denied`` (by role) or ``refused`` (by the object's state).
     """
-    # Log only the number of contacts, because e-mail addresses in the audit log cannot be erased.
-    if params and isinstance(contacts := params.get("contacts"), list | tuple):
-        params = {**params, "contacts": len(contacts)}
+    if params and action.startswith("tenant."):
+        params = _without_personal_data(params)
     entry = {
         "actor": actor,
         "action": action,
@@ -88,6 +87,17 @@ def write_audit_entry(
         "outcome": outcome,
     }
     conn.execute(_SQL.write_audit_entry, entry | asdict(CURRENT_HTTP_REQUEST.get()))
+
+
+def _without_personal_data(params: Mapping[str, object]) -> dict[str, object]:
+    """Leave out a tenant's name and count its addresses, because the audit log is not erased."""
+    logged = dict(params)
+    for key in ("contacts", "remove_portal_contacts"):
+        if isinstance(addresses := params.get(key), list | tuple):
+            logged[key] = len(addresses)
+    if "name" in params:
+        logged["name"] = "set" if params["name"] else "cleared"
+    return logged
 
 
 def log_single_object_action(

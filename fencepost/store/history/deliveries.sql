@@ -162,6 +162,12 @@ SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS
   WHERE starts_with(t.id, %(text)s) AND (%(tenant)s::text IS NULL OR t.id = %(tenant)s)
   ORDER BY t.id LIMIT %(limit)s)
 UNION ALL
+(SELECT 'tenant', t.id, t.id, t.created_at, t.id
+   FROM webhook_tenants t
+  WHERE starts_with(lower(t.name) COLLATE "C", lower(%(text)s)) AND t.name IS NOT NULL
+    AND NOT starts_with(t.id, %(text)s) AND (%(tenant)s::text IS NULL OR t.id = %(tenant)s)
+  ORDER BY lower(t.name) COLLATE "C" LIMIT %(limit)s)
+UNION ALL
 (SELECT 'subscription', s.id::text, s.name, s.created_at, s.tenant
    FROM webhook_subscriptions s
   WHERE starts_with(lower(s.name) COLLATE "C", lower(%(text)s)) AND s.removed_at IS NULL
@@ -175,8 +181,8 @@ UNION ALL
 -- name: search_names_by_substring
 -- No index supports a substring search, so this statement and search_keys_by_substring scan a limited number of rows.
 (SELECT 'tenant' AS kind, t.id, t.id AS label, t.created_at AS at, t.id AS tenant
-   FROM (SELECT id, created_at FROM webhook_tenants ORDER BY id LIMIT %(names)s) t
-  WHERE strpos(lower(t.id), lower(%(text)s)) > 0
+   FROM (SELECT id, name, created_at FROM webhook_tenants ORDER BY id LIMIT %(names)s) t
+  WHERE {has_text_in_id_or_name}
   ORDER BY t.id LIMIT %(limit)s)
 UNION ALL
 (SELECT 'subscription', s.id::text, s.name, s.created_at, s.tenant

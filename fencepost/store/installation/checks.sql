@@ -29,7 +29,8 @@ SELECT count(*) FROM webhook_subscriptions s
  WHERE s.removed_at IS NULL AND NOT EXISTS (SELECT FROM webhook_signing_secrets k WHERE k.subscription_id = s.id);
 
 -- name: list_expiring_certificates
-SELECT name, tenant, certificate_expires_at, certificate_expires_at <= fencepost_now()
+SELECT name, coalesce((SELECT {tenant_label} FROM webhook_tenants n WHERE n.id = tenant), tenant),
+       certificate_expires_at, certificate_expires_at <= fencepost_now()
   FROM webhook_subscriptions
  WHERE removed_at IS NULL AND certificate_expires_at <= fencepost_now() + %(warning)s
  ORDER BY certificate_expires_at, id;

@@ -28,7 +28,7 @@ UPDATE webhook_subscriptions
    SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
  WHERE removed_at IS NULL;
 DELETE FROM webhook_signing_secrets;
-UPDATE webhook_tenants SET contacts = DEFAULT WHERE contacts <> '{}';
+UPDATE webhook_tenants SET contacts = DEFAULT, portal_contacts = DEFAULT WHERE contacts <> '{}' OR portal_contacts <> '{}';
 DELETE FROM webhook_sources;
 DELETE FROM webhook_mail;
 DELETE FROM webhook_alerts WHERE closed_at IS NULL;

@@ -75,6 +75,7 @@ class HeartbeatReport:
     conventions: Mapping[str, object] = field(default_factory=dict)
     environment: str = ""
     failing_jobs: Mapping[str, str] = field(default_factory=dict)
+    sends_mail: bool = False
 
 
 class RunningWorker(NamedTuple):

@@ -40,12 +40,13 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.detail, f.n
 -- name: record_heartbeat
 INSERT INTO webhook_workers AS w
        (worker_id, node, version, transport, concurrency, in_flight, state, attempts_per_minute, p95_ms, trouble,
-        trouble_since, clock_ahead, key_checks, conventions, revision, environment, failing_jobs, started_at, beat_at)
+        trouble_since, clock_ahead, key_checks, conventions, revision, environment, failing_jobs, sends_mail,
+        started_at, beat_at)
 VALUES (%(worker_id)s, %(node)s, %(version)s, %(transport)s, %(concurrency)s,
         %(in_flight)s, %(state)s, %(attempts_per_minute)s, %(p95_ms)s,
         %(trouble)s, CASE WHEN %(trouble)s::text IS NOT NULL THEN fencepost_now() END,
         %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(conventions)s, %(revision)s,
-        %(environment)s, %(failing_jobs)s, fencepost_now(), fencepost_now())
+        %(environment)s, %(failing_jobs)s, %(sends_mail)s, fencepost_now(), fencepost_now())
 ON CONFLICT (worker_id) DO UPDATE
    SET in_flight = excluded.in_flight, state = excluded.state, beat_at = excluded.beat_at,
        attempts_per_minute = excluded.attempts_per_minute, p95_ms = excluded.p95_ms, trouble = excluded.trouble,

@@ -27,8 +27,9 @@ def test_region_etag_changes_with_the_login(operator, records, region):
 
 
 def test_region_etag_changes_with_the_portal_login(app, records, region):
-    known = cached(portal_client(app, records), f"/portal{region}")
-    assert portal_client(app, records).get(f"/portal{region}", headers=known).status_code == 200
+    url = "/portal" + region.replace("deliveries/rows", "events")
+    known = cached(portal_client(app, records), url)
+    assert portal_client(app, records).get(url, headers=known).status_code == 200
 
 
 def test_region_etag_changes_with_the_role(operator, records, region):

@@ -29,15 +29,15 @@ def customer(app, records):
     return Api(app.test_client(), {"admin": records.token("customer", tenant="acme")})
 
 
-def test_every_portal_action_except_token_management_has_an_api_route(app):
+def test_every_portal_action_that_needs_no_person_has_an_api_route(app):
     portal = {name for name, view in app.view_functions.items() if is_view_in_portal(view)}
     assert set(customers.PORTAL_ROUTE_BY_API_ROUTE.values()) <= portal
     assert customers.PORTAL_ROUTE_BY_API_ROUTE.keys() <= app.view_functions.keys()
     for rule in app.url_map.iter_rules():
         is_public = role_required_by_view(app.view_functions[rule.endpoint]) == NO_LOGIN_REQUIRED
         if rule.endpoint in portal and "POST" in rule.methods and not is_public:
-            is_about_tokens = rule.endpoint.startswith("own_tokens.")  # portal sessions only
-            assert is_about_tokens or rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE.values()
+            is_personal = rule.endpoint.startswith(("own_tokens.", "mail."))
+            assert is_personal or rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE.values()
 
 
 def test_nginx_example_exposes_only_customer_routes_and_public_keys(app):

@@ -25,12 +25,12 @@ BLANKED = {
     "webhook_event_types": {"internal", "feature"},
     "webhook_events": {"node"},
     "webhook_incident_steps": {"actor"},
-    "webhook_mail": {"last_error"},
+    "webhook_mail": {"last_error", "recipient"},
     "webhook_obstacles": {"message"},
     "webhook_releases": {"message"},
     "webhook_reported_slowdowns": {"since"},
     "webhook_set_aside": {"error"},
-    "webhook_tenants": {"paused_reason", "node"},
+    "webhook_tenants": {"paused_reason", "node", "portal_contacts"},
     "webhook_workers": {"worker_id", "node", "trouble"},
 }
 """Before adding a column, check that no statement grants more because of the value put there."""

@@ -52,8 +52,8 @@ def test_post_without_a_session_prefix_needs_the_latest_sessions_csrf_token(app,
 def test_url_without_a_session_prefix_redirects_to_the_latest_session(app, records):
     client = app.test_client()
     root, _ = log_in(client, records)
-    answer = client.get("/portal/deliveries?q=a%26b", headers=BROWSER)
-    assert answer.location == f"{root}/deliveries?q=a%26b"
+    answer = client.get("/portal/events?q=a%26b", headers=BROWSER)
+    assert answer.location == f"{root}/events?q=a%26b"
     log_in(client, records, "globex")
     assert "Logged in as acme" in client.get(answer.location).text
 

@@ -55,9 +55,12 @@ def test_every_operation_has_a_summary_and_a_success_response(document: dict[str
 
 OWN = {
     "/login", "/login/<>", "/logout", "/settings", "/settings/password", "/settings/end-sessions",
-    "/practice/subscription", "/practice/status",
+    "/practice/subscription", "/practice/status", "/own-mail", "/tenants/<>/stop-mail",
 }  # fmt: skip
-"""Forms without an API route: the user's own login and settings, and the practice receiver."""
+"""Forms without an API route: the user's own login and settings, and the practice receiver.
+
+The API removes a portal contact with a field of the tenant's PATCH.
+"""
 
 
 def spread(rule: str) -> Iterator[str]:

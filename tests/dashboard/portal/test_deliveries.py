@@ -97,7 +97,7 @@ def test_test_event_is_shown_under_its_type_with_a_test_badge(guest, records, su
     records.conn.execute("DELETE FROM webhook_payloads")  # the factory seals its own
     factories.fan_out(records.conn)
     id_ = records.value("SELECT id FROM webhook_deliveries")
-    for path in ("/deliveries", f"/deliveries/{id_}", f"/subscriptions/{sub}"):
+    for path in ("/events", f"/deliveries/{id_}", f"/subscriptions/{sub}"):
         assert re.search(r'>a\.b(</\w+>)? ?<span class="tag">test<', read(guest, path)), path
 
 
@@ -121,7 +121,7 @@ def test_no_delivery_state_reveals_workers_operators_or_ip_addresses(guest, api,
 
     def check():
         read(guest, f"/deliveries/{id_}?all=1&tab=audit")
-        read(guest, "/deliveries")
+        read(guest, "/events")
         found, timeline = api.get(f"/deliveries/{id_}"), api.get(f"/deliveries/{id_}/timeline")
         text = str([found, timeline, api.get(f"/events/{found['event_id']}")])
         assert [each for each in (*HIDDEN, "key_id") if each in text] == []
@@ -206,7 +206,7 @@ def test_response_from_a_private_network_is_hidden_from_the_customer(
     assert "intranet" in read(portal_client(allowing, records), path)
 
 
-def test_the_list_filters_by_status_and_id(guest, records, sub):
+def test_addresses_of_the_former_list_lead_to_the_log_with_their_filters(guest, records, sub):
     (failed, cancelled), (pending, delivered) = records.dead(sub, 2), records.deliveries(sub, 2)
     records.discard(cancelled)
     records.send(delivered, 200)
@@ -216,8 +216,8 @@ def test_the_list_filters_by_status_and_id(guest, records, sub):
         (f"status=delivered&sub={sub}", delivered),
         (f"q={cancelled}&worker=worker-b", cancelled),
     ):
-        page = read(guest, f"/deliveries?{query}")
-        assert re.findall(r'<tr id="row-([^"]+)', page) == [str(id_)]
+        page = guest.get(f"/portal/deliveries?{query}", follow_redirects=True).text
+        assert re.findall(r'id="line-([^"]+)', page) == [str(id_)]
         assert "state=" not in page
     assert guest.get("/portal/deliveries?status=lost").status_code == 422
 

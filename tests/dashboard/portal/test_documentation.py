@@ -293,7 +293,7 @@ def test_picker_collapses_the_groups_of_a_large_catalogue(guest, records):
         " SELECT 'g' || n / 20 || '.t' || n FROM generate_series(1, 2000) n"
     )
     assert guest.get("/portal/docs").text.count('href="?type=g') == 2000
-    assert '<option value="g1.t20">' in guest.get("/portal/deliveries").text
+    assert '<option value="g1.t20">' in guest.get("/portal/events").text
     page = save(guest, picked=["g1.t20"], event_types="typo").text
     assert re.findall(r"<details open><summary>(g\d+)", page) == ["g1"]
 

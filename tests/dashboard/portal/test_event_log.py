@@ -187,3 +187,33 @@ def test_public_docs_omit_private_event_types(api, make_app, records):
     page = stranger.get("/portal/docs").text
     assert ("a.open" in page, "a.beta" in page) == (True, False)
     assert stranger.get("/portal/docs?type=a.beta").status_code == 404
+
+
+def test_the_log_filters_by_endpoint_type_and_period(app, records, send):
+    billing = records.subscription("Billing", tenant="acme", event_types=["invoice.*"]).id
+    records.subscription("Shop", tenant="acme", event_types=["order.*"])
+    foreign = records.subscription("Other", tenant="globex").id
+    send("invoice.paid", "foreign", tenant="globex")
+    send("invoice.paid", "paid")
+    send("order.created", "ordered")
+    send("user.created", "unwanted")
+    records.conn.execute(
+        "INSERT INTO webhook_filtered (event_id, subscription_id, condition) VALUES (%s, %s, %s)",
+        (send("order.created", "small"), billing, options.CONDITION),
+    )
+    portal = portal_client(app, records)
+
+    def orders(path):
+        page = portal.get(f"/portal{path}", follow_redirects=True)
+        assert (page.status_code, "<table" in page.text) == (200, False)
+        return [re.search(r"order:(\w+)", line)[1] for line in lines(page)]
+
+    assert orders(f"/events?sub={billing}") == ["small", "paid"]
+    assert orders(f"/subscriptions/{billing}") == ["small", "paid"]
+    assert orders(f"/deliveries?sub={billing}&type=invoice.paid&from=-1h&after=old") == ["paid"]
+    assert orders(f"/events?sub={billing}&show=pending") == ["paid"]
+    assert orders("/events?type=user.*") == ["unwanted"]
+    assert orders("/events?type=order.*&q=ordered") == ["ordered"]
+    assert orders("/events?to=-1h") == orders(f"/events?sub={billing}&to=-1h") == []
+    answer = portal.get(f"/portal/events?sub={foreign}")
+    assert (lines(answer), "Other" in answer.text) == ([], False)

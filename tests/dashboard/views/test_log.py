@@ -139,7 +139,9 @@ def test_one_search_gives_the_outcome_at_each_subscription(app, viewer, api, rec
     assert lines(records, read(viewer, f"/events?passed_by={off}")) == [(event, passed)]
     assert lines(records, read(viewer, f"/deliveries?sub={picky}&unsent=1")) == [(event, filtered)]
     assert re.search("It was turned off.*Filtered out", read(viewer, f"/events/{event}"), re.DOTALL)
-    assert "It was off" in read(portal_client(app, records), "/portal/events?q=%234711")
+    assert "The endpoint was turned off" in read(
+        portal_client(app, records), "/portal/events?q=%234711"
+    )
 
 
 @pytest.mark.parametrize(

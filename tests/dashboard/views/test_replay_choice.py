@@ -142,3 +142,54 @@ def test_no_backfill_is_offered_that_would_ignore_the_tenant(operator, post, rec
     archive = records.subscription(tenant="*").id
     post(operator, "/replays/new", sub=archive, tenant="acme", choose="unsent")
     assert not records.value("SELECT count(*) FROM webhook_replays WHERE filter ? 'missed_since'")
+
+
+@pytest.mark.parametrize("prefix", ["", "/portal"])
+def test_delivered_events_of_a_period_are_offered_but_never_ticked(
+    app, operator, post, records, sub, prefix
+):
+    other = records.subscription("other", tenant="acme").id
+    records.send(records.deliveries(sub)[0], 200)
+    factories.pass_time(records.conn, 600)
+    wanted = records.deliveries(sub, 2)
+    for id_ in (*wanted, *records.deliveries(other)):
+        records.send(id_, 200)
+
+    client = portal_client(app, records) if prefix else operator
+    send = (lambda client, path, **form: client.post(path, data=form)) if prefix else post
+
+    def count(**form):
+        return send(client, f"{prefix}/replays/new", **form)
+
+    for form in ({"sub": sub}, {"since": "-5m"}):
+        assert "delivered" not in counts(client.get(count(choose="dead", **form).location).text)
+        assert count(choose="delivered", **form).status_code == 422
+    url = count(choose="delivered", sub=sub, since="-5m").location
+    page = client.get(url).text
+    assert counts(page)["delivered"] == "2"
+    assert 'value="delivered" checked' not in page
+    assert "keeps its webhook-id" in page
+    replay = start(send, client, url, "delivered", confirm=2).location
+    assert "Delivered since" in client.get(replay).text
+    records.requeue()
+    queued = "SELECT array_agg(id ORDER BY id) FROM webhook_deliveries WHERE replay_id IS NOT NULL"
+    assert records.value(queued) == sorted(wanted)
+
+
+def test_a_customers_token_replays_delivered_events_only_of_one_endpoint_and_period(
+    app, records, sub
+):
+    foreign = records.subscription(tenant="globex").id
+    for each in (sub, foreign):
+        records.send(records.deliveries(each)[0], 200)
+    customer = Api(app.test_client(), {"admin": records.token("customer", tenant="acme")})
+    allowed = {"state": ["delivered"], "sub": [str(sub)], "from": "-1d"}
+    assert customer.post("/replays", json={"filter": allowed}, status=201)["eligible"] == 1
+    of_foreign = {"filter": allowed | {"sub": [str(foreign)]}}
+    assert customer.post("/replays", json=of_foreign, status=201)["eligible"] == 0
+    for refused in (
+        {"state": ["delivered"], "from": "-1d"},
+        {"state": ["delivered"], "sub": [str(sub)]},
+        allowed | {"state": ["delivered", "dlq"], "discarded": "1"},
+    ):
+        customer.post("/replays", json={"filter": refused}, status=403)

@@ -77,7 +77,7 @@ def test_a_customer_sees_only_their_own_causes_and_ours_in_their_words(app, view
     assert [count for count, _ in found.values()] == ["3", "2"]
     assert "a problem on our side" in list(found)[1].lower()
     for count, url in found.values():
-        assert customer.get(url).text.count('<tr id="row-') == int(count)
+        assert matches(customer, url) == count
 
 
 def test_retries_that_an_earlier_release_counted_have_no_cause(viewer, records):
