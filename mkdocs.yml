@@ -28,6 +28,7 @@ nav:
       - Build:
           - guides/publishing.md
           - guides/django.md
+          - guides/flask.md
           - guides/fastapi.md
           - guides/testing.md
           - guides/receiving.md

@@ -1,14 +1,11 @@
-"""The guide for FastAPI and Flask, typed into an empty directory."""
+"""The guide for FastAPI, typed into an empty directory."""
 
-import os
 import re
-import sys
-from pathlib import Path
 
 import pytest
 
 from support.commands import Terminal, steps
-from support.manual import OUTSIDE, guide
+from support.manual import guide, with_uv
 from support.ports import free_port
 from support.waiting import eventually
 
@@ -37,15 +34,7 @@ def test_fastapi_guide_leads_to_a_signed_delivery_in_one_trace(
     page = re.sub("8000|8080", lambda port: ports[port[0]], guide("fastapi"))
     page = page.replace("path/to/fencepost", str(wheel))
     *until_delivered, (stop, _) = steps(WITHOUT_OUR_SETTINGS.sub("FENCEPOST_CONFIG= ", page))
-    (tmp_path / "uv").symlink_to(Path(sys.executable).with_name("uv"))
-    environ = {name: text for name, text in OUTSIDE.items() if not name.startswith("PYT")} | {
-        "FENCEPOST_BIND": f"127.0.0.1:{ports['8080']}",
-        "PATH": f"{tmp_path}{os.pathsep}{OUTSIDE['PATH']}",
-        "UV_CONSTRAINT": OUTSIDE["PIP_CONSTRAINT"],
-        "UV_HTTP_TIMEOUT": "300",
-        "UV_PYTHON": sys.executable,
-        "UV_SYSTEM_CERTS": "1",
-    }
+    environ = with_uv(tmp_path) | {"FENCEPOST_BIND": f"127.0.0.1:{ports['8080']}"}
     with fresh_database("template0") as url, fresh_database("template0") as test_url:
         environ |= {"DATABASE_URL": url, "TEST_DATABASE_URL": test_url}
         with Terminal(place, environ, name="fastapi") as terminal:

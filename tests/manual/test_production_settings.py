@@ -15,7 +15,7 @@ from support import ROOT
         "docs/reference/subscriptions.md",
         "deploy/compose/settings.env",
         "deploy/kubernetes/kustomization.yaml",
-        *(f"docs/guides/{name}.md" for name in ("platforms", "django", "fastapi")),
+        *(f"docs/guides/{name}.md" for name in ("platforms", "django", "fastapi", "flask")),
     ],
 )
 def test_an_installation_sets_the_retry_statuses(settings, path):

@@ -81,3 +81,15 @@ def running_up(bin_dir: Path, folder: Path, start: str, **settings: str):
         yield environ
         assert first.end() == 0, first.output
     assert not (folder / ".fencepost" / "postgres" / "postmaster.pid").exists()
+
+
+def with_uv(folder: Path) -> dict[str, str]:
+    """Return a reader's environment in which ``uv``, linked into ``folder``, can be typed."""
+    (folder / "uv").symlink_to(Path(sys.executable).with_name("uv"))
+    return {name: text for name, text in OUTSIDE.items() if not name.startswith("PYT")} | {
+        "PATH": f"{folder}{os.pathsep}{OUTSIDE['PATH']}",
+        "UV_CONSTRAINT": OUTSIDE["PIP_CONSTRAINT"],
+        "UV_HTTP_TIMEOUT": "300",
+        "UV_PYTHON": sys.executable,
+        "UV_SYSTEM_CERTS": "1",
+    }
