@@ -30,7 +30,7 @@ RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_
 """The retry schedule of most subscriptions, short enough for the user to watch it run out."""
 
 _FLAKY_SUCCEEDS_BY_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
-_SHORT_ID_LENGTH: Final = 8  # a whole UUID in a URL would be masked as a secret
+_SHORT_ID_LENGTH: Final = 6  # a whole UUID in a URL would be masked as a secret
 _GOLDEN_RATIO_FRACTION: Final = 0.618034
 
 

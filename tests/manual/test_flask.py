@@ -45,10 +45,13 @@ def be_the_customer(page, shop, terminal):
     def press(name, where=portal):
         where.get_by_role("button", name=name, exact=True).click()
 
-    def open_tab(name):
-        portal.get_by_role("navigation", name="Main").get_by_text(name).click()
-        expect(portal.get_by_role("heading", level=1)).to_have_text(name)
+    def follow(link, title):
+        link.click()
+        expect(portal.get_by_role("heading", level=1)).to_have_text(title)
         page.main_frame.child_frames[0].wait_for_load_state()
+
+    def open_tab(name):
+        follow(portal.get_by_role("navigation", name="Main").get_by_text(name), name)
 
     def add_endpoint(status):
         portal.get_by_label("Endpoint URL").fill(f"{shop}/hooks/{status}")
@@ -56,7 +59,7 @@ def be_the_customer(page, shop, terminal):
         expect(portal.get_by_test_id("secret")).to_contain_text("whsec_")
 
     def received():
-        return re.findall(r'received: (\S+) {"type":"invoice.created"', terminal.output)
+        return re.findall(r"answered 200 to (\S+): {'type': '([\w.]+)'", terminal.output)
 
     page.goto(shop)
     add_endpoint(200)
@@ -71,21 +74,22 @@ def be_the_customer(page, shop, terminal):
     press("Create an invoice", page)
     eventually(lambda: "Subject: [Acme Tools (1)] Your webhook" in terminal.output, within=120)
     assert "To: dana@acme.example" in terminal.output
-    eventually(lambda: len(received()) == 3)
+    types = ["fencepost.endpoint.paused", "invoice.created", "invoice.created"]
+    eventually(lambda: sorted(type_ for _, type_ in received()) == types)
 
     open_tab("Endpoints")
-    portal.get_by_role("listitem").filter(has_text="/hooks/200").get_by_role("link").first.click()
-    portal.get_by_role("link", name="Search and filter").click()
+    follow(portal.get_by_role("link", name="127.0.0.1", exact=True), "127.0.0.1")
+    follow(portal.get_by_role("link", name="Search and filter"), "Event log")
     portal.locator("[data-shows=from] > summary").click()
     portal.get_by_text("Last 24 hours").click()
     expect(portal.locator("#results [name=since]")).to_have_value("-1d")
-    expect(portal.get_by_test_id("line")).to_have_count(2)
+    expect(portal.get_by_test_id("line")).to_have_count(3)
     press("Replay…")
-    delivered = portal.get_by_role("checkbox", name="Delivered: 2")
+    delivered = portal.get_by_role("checkbox", name="Delivered: 3")
     expect(delivered).not_to_be_checked()
     delivered.check()
-    press("Replay 2")
-    eventually(lambda: len(received()) == 5)
+    press("Replay 3")
+    eventually(lambda: len(received()) == 6)
     assert set(received()[3:]) == set(received()[:3])
 
     open_tab("Event log")
