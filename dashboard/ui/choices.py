@@ -7,17 +7,18 @@ from dataclasses import dataclass
 from typing import Final
 
 from flask import Blueprint, g, get_template_attribute, request
-from sqlalchemy import func, or_
+from sqlalchemy import ColumnElement, func, select
 
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Subscription, Tenant, db
 from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui.names import (
+    load_tenant_names,
     select_subscription_ids,
     subscription_names_by_id,
+    tenant_name,
     tenant_name_and_id,
-    with_tenant_names,
 )
 from fencepost.deliveries import filters
 from fencepost.health.diagnosis import qualified_subscription_name
@@ -91,26 +92,32 @@ def _search_subscriptions(part: str) -> dict[str, str]:
     """Return the subscriptions with ``part`` in ``tenant/name``, within any chosen tenant."""
     tenant = g.actor.tenant or _read_query_parameter("tenant") or None
     matches = Subscription.name.icontains(part, autoescape=True)
-    if not tenant:
-        matches = or_(
-            *(
-                func.concat_ws("/", owner, Subscription.name).icontains(part, autoescape=True)
-                for owner in (Subscription.tenant, Tenant.name)
-            )
-        )
+    if part and not tenant:
+        matches = _has_text_in_full_name(part)
     query = (
-        with_tenant_names(select_subscription_ids(tenant))
+        select_subscription_ids(tenant)
+        .add_columns(Subscription.name, Subscription.tenant)
         .where(matches)
         .order_by(Subscription.name, Subscription.id)
         .limit(MAX_MATCHES_SHOWN + 1)
     )
-    rows = db.session.execute(query)
+    rows = db.session.execute(query).all()
     if tenant:
         return {str(row.id): row.name for row in rows}
+    load_tenant_names(row.tenant for row in rows)
     return {
-        str(row.id): qualified_subscription_name(row.tenant, row.name, row.tenant_name)
+        str(row.id): qualified_subscription_name(row.tenant, row.name, tenant_name(row.tenant))
         for row in rows
     }
+
+
+def _has_text_in_full_name(text: str) -> ColumnElement[bool]:
+    """Match ``tenant/name``, with the tenant's id or its name."""
+    by_id = func.concat_ws("/", Subscription.tenant, Subscription.name)
+    owner, _, start = text.partition("/")
+    named = select(Tenant.id).where(func.strpos(func.lower(Tenant.name), func.lower(owner)) > 0)
+    by_name = Subscription.tenant.in_(named) & Subscription.name.istartswith(start, autoescape=True)
+    return by_id.icontains(text, autoescape=True) | by_name
 
 
 def _subscription_name(text: str) -> str:

@@ -39,7 +39,7 @@ def subscription_names_by_id(
     """
     if not ids:
         return {}
-    query = with_tenant_names(select(Subscription.id))
+    query = _with_tenant_names(select(Subscription.id))
     rows = db.session.execute(query.where(equals_any_id(Subscription.id, ids))).all()
     _known_tenant_names().update((row.tenant, row.tenant_name) for row in rows)
     if with_tenants and not g.actor.tenant:
@@ -47,7 +47,7 @@ def subscription_names_by_id(
     return {row.id: row.name for row in rows}
 
 
-def with_tenant_names(query: Select[Any]) -> Select[Any]:
+def _with_tenant_names(query: Select[Any]) -> Select[Any]:
     """Add the columns ``name``, ``tenant`` and ``tenant_name`` to a query of subscriptions."""
     columns = Subscription.name, Subscription.tenant, Tenant.name.label("tenant_name")
     return query.add_columns(*columns).outerjoin(Tenant, Tenant.id == Subscription.tenant)
@@ -102,7 +102,7 @@ def subscription_choices() -> Sequence[tuple[UUID, str]]:
     """Return the subscriptions to offer in a form, sorted by name."""
     tenant = g.actor.tenant
     query = (
-        with_tenant_names(select_subscription_ids(tenant))
+        _with_tenant_names(select_subscription_ids(tenant))
         .order_by(Subscription.name, Subscription.id)
         .limit(MAX_SUBSCRIPTION_CHOICES)
     )
