@@ -113,7 +113,7 @@ demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and tr
 
 check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and fencing
 	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport
-	$(PYTEST) -q tests/worker/leases/test_leases.py
+	$(PYTEST) -q tests/worker/sending/leases/test_leases.py
 
 test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; three to eight minutes on two cores
 # One process more than there are cores, because tests also wait for timeouts and polls.

@@ -14,8 +14,8 @@ from fencepost.bench.database import BenchmarkDatabase, temporary_database
 from fencepost.bench.plan import BenchmarkPlan
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch
-from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.sending.fanout import FanOutStep, OutboxPollScheduler
 
 _LINES: Final = [
     {"sku": secrets.token_hex(12), "text": "Team plan, monthly", "quantity": 3} for _ in range(27)

@@ -40,14 +40,14 @@ from fencepost.store.relay import sources
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.schema import migrate
 from fencepost.store.sending import bodies, leases, settlements, workers
-from fencepost.worker import bulk, health, upkeep
-from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
+from fencepost.worker.jobs import bulk, health, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
-from fencepost.worker.prepare import DeliveryPreparer, PreparedDelivery
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
-from fencepost.worker.send import SentAttemptContext, decide_attempt_outcome
+from fencepost.worker.sending.claim import ReplayThrottle
+from fencepost.worker.sending.fanout import FanOutStep, OutboxPollScheduler
+from fencepost.worker.sending.prepare import DeliveryPreparer, PreparedDelivery
+from fencepost.worker.sending.send import SentAttemptContext, decide_attempt_outcome
 
 _DAY: Final = "2026-03-02"
 _URL: Final = "https://hooks.example.com"

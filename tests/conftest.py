@@ -36,7 +36,7 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from fencepost.store.connections import connect
 from fencepost.store.schema import migrate
-from fencepost.worker.bulk import BulkReplayStep
+from fencepost.worker.jobs.bulk import BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support import WITHOUT_ROLES, cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright

@@ -22,8 +22,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.worker import __main__ as program
-from fencepost.worker import upkeep, worker
-from fencepost.worker.jobs import BackgroundJobSupervisor
+from fencepost.worker import worker
+from fencepost.worker.jobs import BackgroundJobSupervisor, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 
 _POLL_SECONDS: Final = 0.1

@@ -16,7 +16,7 @@ from typing import Any, Final
 from fencepost.worker import __main__ as program
 from fencepost.worker import worker
 from fencepost.worker.loop import StepLoopThread
-from fencepost.worker.stalls import ProcessFreezeDetector
+from fencepost.worker.sending.stalls import ProcessFreezeDetector
 
 _BUSY_AFTER_SECONDS: Final = 1.0
 _real_seconds: Final = worker.monotonic_seconds

@@ -15,16 +15,25 @@ from fencepost.store.history import expiry
 from fencepost.store.history.events import arrange_ref_buckets
 from fencepost.store.history.old_records import BATCH_SIZE_BY_KIND
 from fencepost.store.sending.fanout import correct_future_times
-from fencepost.worker import bulk, fleet, health, heartbeat, payload_checks, reindex, routes, upkeep
-from fencepost.worker.batch_size import BatchSize
-from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.deferrals import ReviewDeferralsStep, follow_rests
-from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
-from fencepost.worker.in_flight import LeaseRegistry
-from fencepost.worker.jobs import Job, in_batches
+from fencepost.worker.jobs import (
+    Job,
+    bulk,
+    fleet,
+    health,
+    in_batches,
+    payload_checks,
+    reindex,
+    upkeep,
+)
+from fencepost.worker.jobs.batch_size import BatchSize
+from fencepost.worker.jobs.deferrals import ReviewDeferralsStep, follow_rests
+from fencepost.worker.jobs.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
+from fencepost.worker.jobs.retention import DeleteOldDeliveriesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.leases import SourceLeasesStep
-from fencepost.worker.retention import DeleteOldDeliveriesStep
+from fencepost.worker.sending import heartbeat, routes
+from fencepost.worker.sending.claim import ReplayThrottle
+from fencepost.worker.sending.in_flight import LeaseRegistry
 
 SHARED_THREADS: Final = ("background", "upkeep", "alerts", "reports")
 """The threads whose jobs take turns. Any other has one job, which runs at once if it is woken."""
@@ -151,7 +160,7 @@ def list_mail_jobs(settings: Settings, db: ReconnectingDbConnection) -> list[Job
     """Return the jobs that send mail. A worker that stops waits for them last."""
     if not settings.smtp_url:
         return []
-    from fencepost.worker.mail import IDLE_POLL_SECONDS, SendMailStep  # noqa: PLC0415 - loads Jinja
+    from fencepost.worker.jobs.mail import IDLE_POLL_SECONDS, SendMailStep  # noqa: PLC0415 - loads Jinja
 
     mail = SendMailStep(db, settings, environment=settings.environment)
     alert_mail = SendMailStep(db, settings, environment=settings.environment, only_operators=True)

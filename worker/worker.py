@@ -32,17 +32,11 @@ from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import SystemdNotifier
 from fencepost.worker import metrics, schedule
 from fencepost.worker.budget import divide_budget
-from fencepost.worker.claim import ClaimStep, ReplayThrottle
-from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
-from fencepost.worker.fleet import fetch_holds
-from fencepost.worker.heartbeat import (
-    ExpiredLeaseReaper,
-    HeartbeatStep,
-)
-from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
-from fencepost.worker.in_flight import LeaseRegistry
 from fencepost.worker.jobs import BackgroundJobSupervisor, Job
+from fencepost.worker.jobs.fleet import fetch_holds
+from fencepost.worker.jobs.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
+from fencepost.worker.jobs.payload_checks import PayloadSchemaCheckStep
+from fencepost.worker.jobs.reindex import RebuildIndexesStep
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
     ReconnectingDbConnection,
@@ -51,19 +45,25 @@ from fencepost.worker.loop import (
     StepLoopThread,
     jittered_backoff_seconds,
 )
-from fencepost.worker.oauth import TokenCache
-from fencepost.worker.payload_checks import PayloadSchemaCheckStep
-from fencepost.worker.payloads import PayloadMemoryBudget
-from fencepost.worker.prepare import DeliveryPreparer
-from fencepost.worker.reindex import RebuildIndexesStep
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
-from fencepost.worker.routes import FailingRoutes
-from fencepost.worker.send import AttemptLogBuffer, DeliverySender
-from fencepost.worker.settle import OutcomeWriter
-from fencepost.worker.stalls import ProcessFreezeDetector
-from fencepost.worker.start import DeliveryStarter
-from fencepost.worker.throughput import RequestRateTracker
+from fencepost.worker.sending.claim import ClaimStep, ReplayThrottle
+from fencepost.worker.sending.expressions import ExpressionQueue
+from fencepost.worker.sending.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
+from fencepost.worker.sending.heartbeat import (
+    ExpiredLeaseReaper,
+    HeartbeatStep,
+)
+from fencepost.worker.sending.in_flight import LeaseRegistry
+from fencepost.worker.sending.oauth import TokenCache
+from fencepost.worker.sending.payloads import PayloadMemoryBudget
+from fencepost.worker.sending.prepare import DeliveryPreparer
+from fencepost.worker.sending.routes import FailingRoutes
+from fencepost.worker.sending.send import AttemptLogBuffer, DeliverySender
+from fencepost.worker.sending.settle import OutcomeWriter
+from fencepost.worker.sending.stalls import ProcessFreezeDetector
+from fencepost.worker.sending.start import DeliveryStarter
+from fencepost.worker.sending.throughput import RequestRateTracker
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.watchdog import SystemdWatchdogStep

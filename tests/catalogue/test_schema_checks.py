@@ -35,7 +35,8 @@ from fencepost.store.history.events import (
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.statistics import rollups
-from fencepost.worker import fanout, payload_checks
+from fencepost.worker.jobs import payload_checks
+from fencepost.worker.sending import fanout
 from fencepost.worker.worker import Worker
 from support import factories, libraries
 from support.costly_schemas import BAD_ORDERS, GOOD_ORDER, ORDER_SCHEMA, expression

@@ -25,9 +25,9 @@ from fencepost.store.health import accounts, alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import backfills, discards
 from fencepost.store.sending.settlements import record_lease_outcomes
-from fencepost.worker.health import SettleIncidentsStep, send_notices
+from fencepost.worker.jobs.health import SettleIncidentsStep, send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.prepare import filtered_out_settlement
+from fencepost.worker.sending.prepare import filtered_out_settlement
 from fencepost.worker.worker import Worker
 from support.commands import Commands, findings
 from support.dashboard import Api, portal_client

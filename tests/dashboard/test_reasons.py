@@ -34,12 +34,12 @@ from fencepost.store.sending import refused_rows
 from fencepost.store.sending.deferrals import defer_on_hold
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.store.sending.settlements import LeaseOutcome
-from fencepost.worker import prepare
-from fencepost.worker.health import update_alerts
-from fencepost.worker.in_flight import LeaseRegistry
+from fencepost.worker.jobs.health import update_alerts
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.settle import OutcomeWriter
-from fencepost.worker.throughput import RequestRateTracker
+from fencepost.worker.sending import prepare
+from fencepost.worker.sending.in_flight import LeaseRegistry
+from fencepost.worker.sending.settle import OutcomeWriter
+from fencepost.worker.sending.throughput import RequestRateTracker
 from support import ROOT
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client

@@ -18,7 +18,7 @@ from fencepost.store.health import alerts
 from fencepost.store.health import notices as notice_store
 from fencepost.store.sending.holds import save_hold
 from fencepost.subscriptions.states import ChangeCause
-from fencepost.worker.health import send_notices, update_alerts
+from fencepost.worker.jobs.health import send_notices, update_alerts
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import WORKER
 from support.factories import make_subscription

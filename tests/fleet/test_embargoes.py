@@ -17,7 +17,7 @@ from fencepost.store.fleet import edits, missed, nodes
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
-from fencepost.worker.fleet import SyncWithOwnerNodeStep
+from fencepost.worker.jobs.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support import dashboard

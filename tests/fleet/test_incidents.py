@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.store.connections import connect
 from fencepost.store.fleet import moves, report_row_changes_to_owner
-from fencepost.worker.health import SettleIncidentsStep
+from fencepost.worker.jobs.health import SettleIncidentsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.dashboard import Api
 from support.factories import fan_out, pass_time

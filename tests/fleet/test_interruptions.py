@@ -15,7 +15,7 @@ from fencepost.health.alerts import AlertKind
 from fencepost.store.fleet import membership, moves, read_fleet
 from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.health import alerts
-from fencepost.worker import fleet as steps
+from fencepost.worker.jobs import fleet as steps
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands

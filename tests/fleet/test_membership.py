@@ -13,7 +13,7 @@ from fencepost.store.connections import connect
 from fencepost.store.fleet import report_row_changes_to_owner
 from fencepost.store.fleet.membership import REPLICATED_TABLES
 from fencepost.store.sending import replays
-from fencepost.worker.fleet import SyncWithOwnerNodeStep
+from fencepost.worker.jobs.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands

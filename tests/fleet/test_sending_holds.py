@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.sending import bulk_portions, holds
-from fencepost.worker.fleet import SyncWithOwnerNodeStep
+from fencepost.worker.jobs.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
@@ -53,7 +53,7 @@ def test_a_node_that_was_away_learns_of_holds_and_releases(fleet, new_app, envir
 
 def test_a_worker_fetches_holds_after_a_start_and_after_an_outage(fleet, settings, monkeypatch):
     a, b = fleet
-    monkeypatch.setattr("fencepost.worker.fleet.HOLD_FETCH_SECONDS", 30)
+    monkeypatch.setattr("fencepost.worker.jobs.fleet.HOLD_FETCH_SECONDS", 30)
 
     def hold_on_b(type_):
         with b.records.conn.transaction():
@@ -75,7 +75,7 @@ def test_a_worker_fetches_holds_after_a_start_and_after_an_outage(fleet, setting
             a.publish("c.d")
             eventually(lambda: count_deferred() == 2)
 
-        monkeypatch.setattr("fencepost.worker.fleet.HOLD_FETCH_SECONDS", 0.05)
+        monkeypatch.setattr("fencepost.worker.jobs.fleet.HOLD_FETCH_SECONDS", 0.05)
         a.publish("not.held")
         with b.frozen(), WorkerThread(Worker(settings(a.url))):
             eventually(lambda: receiver.requests)

@@ -19,11 +19,11 @@ def test_quick_jobs_go_on_while_others_wait_for_a_node(fleet, settings, monkeypa
         raise DatabaseUnavailableError("no answer")
 
     polls = []
-    monkeypatch.setattr("fencepost.worker.fleet.connect", hang)
-    monkeypatch.setattr("fencepost.worker.health.connect", hang)
-    monkeypatch.setattr("fencepost.worker.routes.ROUTE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr("fencepost.worker.jobs.fleet.connect", hang)
+    monkeypatch.setattr("fencepost.worker.jobs.health.connect", hang)
+    monkeypatch.setattr("fencepost.worker.sending.routes.ROUTE_POLL_SECONDS", 0.05)
     monkeypatch.setattr(
-        "fencepost.worker.routes.list_failing_routes", lambda conn: polls.append(conn) or []
+        "fencepost.worker.sending.routes.list_failing_routes", lambda conn: polls.append(conn) or []
     )
     worker = Worker(settings(fleet.b.url))
     with WorkerThread(worker):

@@ -26,8 +26,8 @@ from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
-from fencepost.worker.health import update_alerts
 from fencepost.worker.jobs import USUAL_PAUSE
+from fencepost.worker.jobs.health import update_alerts
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe

@@ -34,7 +34,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription, resu
 from fencepost.store.health import accounts, incidents, notices, tracking
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.worker.health import TrackIncidentsStep, send_notices
+from fencepost.worker.jobs.health import TrackIncidentsStep, send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import stop_time
 

@@ -14,7 +14,7 @@ from fencepost.producer import Producer
 from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
-from fencepost.worker.health import send_notices
+from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time, subscribe
 from support.ports import free_port

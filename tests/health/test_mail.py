@@ -39,10 +39,10 @@ from fencepost.store.history.deliveries import discard_delivery, replay_delivery
 from fencepost.store.sending.holds import add_hold
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.text import check_email_address
-from fencepost.worker import smtp
-from fencepost.worker.health import send_notices, update_alerts
+from fencepost.worker.jobs import smtp
+from fencepost.worker.jobs.health import send_notices, update_alerts
+from fencepost.worker.jobs.mail import SendMailStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.mail import SendMailStep
 from fencepost.worker.worker import Worker
 from support import ROOT
 from support.factories import make_deliveries, make_subscription, pass_time
@@ -796,7 +796,7 @@ def test_lease_is_renewed_while_the_mail_server_is_slow_to_confirm(db, at, inbox
 
 @pytest.mark.slow
 def test_slow_tenant_message_does_not_block_an_operator_alert(db, inbox, configured, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.mail.IDLE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr("fencepost.worker.jobs.mail.IDLE_POLL_SECONDS", 0.05)
     inbox.before_confirming = lambda: eventually(lambda: inbox.messages[1:])
     queue(db, "erp fails")
     with WorkerThread(Worker(configured(alert_emails="oncall@shop.test"))):

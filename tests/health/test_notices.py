@@ -15,7 +15,7 @@ from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import fanout
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.subscriptions.states import ChangeCause
-from fencepost.worker.health import send_notices
+from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe

@@ -14,8 +14,8 @@ from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import deliveries, old_records
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.sending import bulk, bulk_portions, discards, replays
+from fencepost.worker.jobs.upkeep import AuditRetentionStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import AuditRetentionStep
 from support import ROOT
 from support.factories import pass_time
 from support.waiting import Clock

@@ -19,8 +19,8 @@ from fencepost.store.history.retention import (
     delete_expired_trails,
 )
 from fencepost.worker.jobs import USUAL_PAUSE
+from fencepost.worker.jobs.retention import DeleteOldDeliveriesStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.retention import DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
 from support.transitions import acting_as, dead_letter, deliver

@@ -11,8 +11,8 @@ from fencepost.store import connections
 from fencepost.store.history import retention
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.jobs import USUAL_PAUSE
+from fencepost.worker.jobs.retention import DeleteOldDeliveriesStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.retention import DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish
 from support.traffic import send_events
 from support.transitions import acting_as, dead_letter, deliver

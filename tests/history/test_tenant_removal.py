@@ -14,10 +14,10 @@ from fencepost.store.configuration.secrets import unseal_urls
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import replays
-from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.jobs import USUAL_PAUSE
+from fencepost.worker.jobs.batch_size import BatchSize
+from fencepost.worker.jobs.upkeep import erase_removed_tenants
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import erase_removed_tenants
 from support.factories import fan_out, pass_time
 from support.invariants import check
 from support.transitions import acting_as

@@ -11,7 +11,7 @@ from mutants.mutant import HISTORIES, INTERLEAVINGS, LEASES, MODEL, PATHS, TENAN
 _ACCOUNT: Final = "tests/dashboard/test_missing_events.py"
 _CASES: Final = "tests/worker/sending/test_known_failures.py"
 _CRASHES: Final = "tests/system/chaos/test_crashes.py"
-_CRASH_COSTS: Final = "tests/worker/leases/test_crash_costs.py"
+_CRASH_COSTS: Final = "tests/worker/sending/leases/test_crash_costs.py"
 _INCIDENT_RULES: Final = "tests/health/test_incident_rules.py"
 _REQUEUE: Final = "tests/deliveries/bulk/test_requeue.py"
 _TEST_EVENTS: Final = "tests/worker/sending/test_test_events.py"
@@ -56,7 +56,7 @@ FAULTS: Final = [
             "migrations/sql/0124_fan_out.sql",
             condition,
             "true",
-            ("tests/worker/fanout/test_direct_leases.py",),
+            ("tests/worker/sending/fanout/test_direct_leases.py",),
         )
         for what, condition in (
             ("a pause", "  s.state = 'active'"),
@@ -70,70 +70,70 @@ FAULTS: Final = [
         "migrations/sql/0124_fan_out.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
-        ("tests/worker/fanout/test_between_read_and_write.py",),
+        ("tests/worker/sending/fanout/test_between_read_and_write.py",),
     ),
     Fault(
         "the fan-out stores hashes under a key that the database has lost",
         "migrations/sql/0121_reference_buckets.sql",
         "WHERE k.id = hash_key",
         "RIGHT JOIN (SELECT) always ON true",
-        ("tests/worker/fanout/test_between_read_and_write.py",),
+        ("tests/worker/sending/fanout/test_between_read_and_write.py",),
     ),
     Fault(
         "requests leave before their ATTEMPTED rows are committed",
-        "worker/claim.py",
+        "worker/sending/claim.py",
         " as conn:\n                live = ",
         " as conn, conn.transaction():\n                live = ",
         (MODEL,),
     ),
     Fault(
         "an attempt whose answer was lost is sent a second time",
-        "worker/start.py",
+        "worker/sending/start.py",
         "elif row.is_repeat:",
         "elif False:",
         ("tests/worker/sending/test_lost_database_responses.py", MODEL),
     ),
     Fault(
         "a request leaves although its lease ran out while its attempt was recorded",
-        "worker/start.py",
+        "worker/sending/start.py",
         "is_late = now - began >= self._lease.total_seconds()",
         "is_late = False",
         (MODEL, "tests/system/chaos/test_interleavings.py"),
     ),
     Fault(
         "a worker that was told to stop sends what it has just claimed",
-        "worker/start.py",
+        "worker/sending/start.py",
         "if self.is_stopping():",
         "if False:",
         (_WORKER_FAULTS, _CASES, "tests/cli/test_worker_processes.py"),
     ),
     Fault(
         "the heartbeat renews blindly, past the deadline of the request",
-        "worker/in_flight.py",
+        "worker/sending/in_flight.py",
         "leased.is_settling or leased.until > now",
         "True",
-        ("tests/worker/leases/test_in_flight.py",),
+        ("tests/worker/sending/leases/test_in_flight.py",),
     ),
     Fault(
         "a request goes on although its lease is another's",
-        "worker/heartbeat.py",
+        "worker/sending/heartbeat.py",
         "                    self._abort(lease)\n",
         "",
         (_WORKER, "tests/system/chaos/test_interleavings.py", _CRASHES),
     ),
     Fault(
         "a worker that slept takes back what it holds itself",
-        "worker/heartbeat.py",
+        "worker/sending/heartbeat.py",
         "if not self._may_reap():",
         "if False:",
-        ("tests/worker/leases/test_leases.py",),
+        ("tests/worker/sending/leases/test_leases.py",),
     ),
     Fault(
         "a reaper does not wait for those who could not reach the database either",
-        "worker/heartbeat.py",
+        "worker/sending/heartbeat.py",
         "+ self._lease",
         "",
-        ("tests/worker/leases/test_leases.py",),
+        ("tests/worker/sending/leases/test_leases.py",),
     ),
     Fault(
         "a claim leaves the fencing token as it was",
@@ -144,14 +144,14 @@ FAULTS: Final = [
     ),
     Fault(
         "a worker takes any number of suspects",
-        "worker/in_flight.py",
+        "worker/sending/in_flight.py",
         "may_take_suspect=all(until <= now for until in self._suspects.values())",
         "may_take_suspect=True",
-        ("tests/worker/leases/test_in_flight.py", _CRASHES),
+        ("tests/worker/sending/leases/test_in_flight.py", _CRASHES),
     ),
     Fault(
         "outcomes are forgotten when the database is away",
-        "worker/settle.py",
+        "worker/sending/settle.py",
         "self._write_outcome_batch(self._batch)",
         "batch, self._batch = self._batch, ()\n                self._write_outcome_batch(batch)",
         ("tests/worker/sending/test_lost_database_responses.py", MODEL),
@@ -192,7 +192,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the body is parsed and serialised again",
-        "worker/send.py",
+        "worker/sending/send.py",
         "        ),\n        body=prepared.body,\n",
         "        ),\n"
         "        body=(j := __import__('json')).dumps(j.loads(prepared.body)).encode(),\n",
@@ -200,14 +200,14 @@ FAULTS: Final = [
     ),
     Fault(
         "webhook-id is another one at each attempt",
-        "worker/send.py",
+        "worker/sending/send.py",
         "message_id = str(claimed.event_id)",
         'message_id = f"{claimed.event_id}-{attempted.attempt_count}"',
         (MODEL, _WORKER),
     ),
     Fault(
         "retries bear the time of the first attempt",
-        "worker/send.py",
+        "worker/sending/send.py",
         "int(attempted.now.timestamp())",
         "int(attempted.first_attempt_at.timestamp())",
         ("tests/worker/sending/test_signatures_sent.py", MODEL, _WORKER),
@@ -249,28 +249,28 @@ FAULTS: Final = [
     ),
     Fault(
         "Retry-After is not heard",
-        "worker/send.py",
+        "worker/sending/send.py",
         "        floor=floor,\n",
         "",
         (_WORKER, _CASES, "tests/worker"),
     ),
     Fault(
         "a paused subscription is sent what was claimed before",
-        "worker/prepare.py",
+        "worker/sending/prepare.py",
         "if sealed.is_paused and not claimed.is_test:",
         "if False:",
         (_WORKER_FAULTS,),
     ),
     Fault(
         "a paused tenant is sent what was claimed before",
-        "worker/prepare.py",
+        "worker/sending/prepare.py",
         "if sealed.is_tenant_paused:",
         "if False:",
         (TENANT_CLAIMS,),
     ),
     Fault(
         "a tenant's endpoint gets the operator's networks",
-        "worker/send.py",
+        "worker/sending/send.py",
         "is_to_tenant=endpoint.sealed.has_tenant",
         "is_to_tenant=False",
         ("tests/worker/sending/test_tenant_endpoints.py",),
@@ -298,7 +298,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a request that timed out while its worker was frozen uses an attempt",
-        "worker/stalls.py",
+        "worker/sending/stalls.py",
         "if failure.is_ours or not has_stalled:",
         "if True:",
         (_CRASH_COSTS,),
@@ -489,14 +489,14 @@ FAULTS: Final = [
     ),
     Fault(
         "a test is retried",
-        "worker/send.py",
+        "worker/sending/send.py",
         "1 if claimed.is_test else claimed.max_attempts",
         "claimed.max_attempts",
         (_TEST_EVENTS,),
     ),
     Fault(
         "a 410 to a test pauses the endpoint",
-        "worker/send.py",
+        "worker/sending/send.py",
         "outcome.pauses and not claimed.is_test",
         "outcome.pauses",
         (_TEST_EVENTS, HISTORIES),
@@ -545,7 +545,7 @@ FAULTS: Final = [
     ),
     Fault(
         "credentials in custom headers are not masked",
-        "worker/prepare.py",
+        "worker/sending/prepare.py",
         "credentials_in_request(self.url, self.headers)",
         "credentials_in_request(self.url)",
         ("tests/worker/sending/test_masked_responses.py",),
@@ -664,7 +664,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a backlog has no slow start",
-        "worker/shares.py",
+        "worker/sending/shares.py",
         "if ceiling:",
         "if False:",
         ("tests/worker/outages/test_down_endpoints.py",),
@@ -685,7 +685,7 @@ FAULTS: Final = [
     ),
     Fault(
         "failing endpoints are claimed with the healthy ones",
-        "worker/shortlist.py",
+        "worker/sending/shortlist.py",
         "if each.is_failing:",
         "if False:",
         ("tests/worker/outages/test_wide_outages.py",),
@@ -699,7 +699,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out leases for an endpoint that is being claimed",
-        "worker/claim.py",
+        "worker/sending/claim.py",
         "self._shortlist.parties or ()",
         "()",
         ("tests/worker/outages/test_wide_outages.py",),
@@ -713,7 +713,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a node that returns sends before it knows of a hold",
-        "worker/fleet.py",
+        "worker/jobs/fleet.py",
         "if hold not in standing:",
         "if False:",
         ("tests/fleet/test_sending_holds.py",),
@@ -727,7 +727,7 @@ FAULTS: Final = [
     ),
     Fault(
         "hanging endpoints take every slot",
-        "worker/shortlist.py",
+        "worker/sending/shortlist.py",
         "if self._in_flight.is_congested:",
         "if False:",
         ("tests/worker/outages/test_wide_outages.py",),
@@ -930,7 +930,7 @@ FAULTS: Final = [
     ),
     Fault(
         "tracestate is not sent",
-        "worker/prepare.py",
+        "worker/sending/prepare.py",
         "payload.traceparent, payload.tracestate",
         "payload.traceparent",
         ("tests/dashboard/api/test_connected_trace.py",),
@@ -986,10 +986,10 @@ FAULTS: Final = [
     ),
     Fault(
         "a batch that timed out stays as large",
-        "worker/batch_size.py",
+        "worker/jobs/batch_size.py",
         "self._fraction / 4",
         "self._fraction",
-        ("tests/worker/test_bounded_steps.py",),
+        ("tests/worker/jobs/test_bounded_steps.py",),
     ),
     Fault(
         "retention counts events and not their rows",
@@ -1000,7 +1000,7 @@ FAULTS: Final = [
     ),
     Fault(
         "retention rests as long when it is far behind",
-        "worker/retention.py",
+        "worker/jobs/retention.py",
         "took * HURRIED_REST_SHARE if is_behind else took",
         "took",
         ("tests/history/test_retention_batches.py",),
@@ -1035,17 +1035,17 @@ FAULTS: Final = [
     ),
     Fault(
         "a turn ignores the distance to the database",
-        "worker/turns.py",
+        "worker/sending/turns.py",
         "_DELIVERIES_PER_MS: Final = 16",
         "_DELIVERIES_PER_MS: Final = 0",
-        ("tests/worker/leases/test_burst.py",),
+        ("tests/worker/sending/leases/test_burst.py",),
     ),
     Fault(
         "busy tenants take longer turns than their share of the slots",
-        "worker/turns.py",
+        "worker/sending/turns.py",
         "min(SHORT_TURN, share)",
         "SHORT_TURN",
-        ("tests/worker/leases/test_tenant_claims.py",),
+        ("tests/worker/sending/leases/test_tenant_claims.py",),
     ),
     Fault(
         "retention's lag leaves out the events that a pass has kept",
@@ -1059,7 +1059,7 @@ FAULTS: Final = [
         "fencepost/store/statistics/dead_groups.sql",
         "ROWS WITH TIES",
         "ROWS ONLY",
-        ("tests/worker/test_bounded_steps.py",),
+        ("tests/worker/jobs/test_bounded_steps.py",),
     ),
 ]
 

@@ -7,9 +7,9 @@ from typing import Final
 
 MODEL: Final = "tests/system/simulation/test_model.py"
 HISTORIES: Final = "tests/system/simulation/test_histories.py"
-LEASES: Final = "tests/worker/leases/test_leases.py"
-INTERLEAVINGS: Final = "tests/worker/leases/test_interleavings.py"
-TENANT_CLAIMS: Final = "tests/worker/leases/test_tenant_claims.py"
+LEASES: Final = "tests/worker/sending/leases/test_leases.py"
+INTERLEAVINGS: Final = "tests/worker/sending/leases/test_interleavings.py"
+TENANT_CLAIMS: Final = "tests/worker/sending/leases/test_tenant_claims.py"
 PATHS: Final = "tests/migrations/test_every_path.py"
 
 

@@ -20,7 +20,7 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING, FanOutLeaseLimits
 from fencepost.store.sending.refused_rows import read_refused_row_groups
-from fencepost.worker.fanout import FanOutStep
+from fencepost.worker.sending.fanout import FanOutStep
 from support import invariants
 from support.factories import make_subscription, pass_time
 from support.programs import migrate_as, of_release
@@ -203,7 +203,7 @@ def test_a_subscription_that_is_given_a_tenant_gets_only_later_events(db, in_sql
 
 @pytest.fixture
 def small_batches(monkeypatch):
-    monkeypatch.setattr("fencepost.worker.fanout.MAX_EVENTS_PER_BATCH", 10)
+    monkeypatch.setattr("fencepost.worker.sending.fanout.MAX_EVENTS_PER_BATCH", 10)
     monkeypatch.setattr(fanout, "MAX_BATCH_DELIVERIES_PER_TENANT", 6)
     monkeypatch.setattr(fanout, "MAX_TENANTS_PER_BATCH", 2)
 

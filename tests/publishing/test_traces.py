@@ -133,7 +133,7 @@ def test_every_attempt_sends_the_trace_headers_and_logs_the_trace_id(
     caplog: pytest.LogCaptureFixture,
     transport: str,
 ) -> None:
-    caplog.set_level(logging.INFO, "fencepost.worker.send")
+    caplog.set_level(logging.INFO, "fencepost.worker.sending.send")
     answers = in_turn(Answer(500), Answer(204))  # for each event
     with (
         Receiver(answers) as receiver,

@@ -230,7 +230,7 @@ def source_server():
 def world(db_url, settings, endpoint_keyring, server, source_server):
     servers = {"our_server": server, "source_server": source_server}
     with (
-        patch("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
+        patch("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
         closing(SourceWorld(db_url, settings, endpoint_keyring, **servers)) as world,
     ):
         yield world

@@ -19,8 +19,8 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries
 from fencepost.store.statistics import dead_groups
 from fencepost.store.statistics.dead_groups import read_dead_letter_groups, recount_dead_letters
+from fencepost.worker.jobs.upkeep import CountDeadLettersStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import CountDeadLettersStep
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.postgres import Explained
 from support.transitions import acting_as, dead_letter

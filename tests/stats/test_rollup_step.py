@@ -22,8 +22,8 @@ from fencepost.store.statistics.figures import (
     read_metrics_time_series,
     read_rolled_up_until,
 )
+from fencepost.worker.jobs.upkeep import STATISTICS_ROLLUP_RUN_INTERVAL, StatisticsRollupStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import STATISTICS_ROLLUP_RUN_INTERVAL, StatisticsRollupStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.receiver import Receiver

@@ -31,8 +31,8 @@ from fencepost.receiver import Inbox
 from fencepost.store.connections import DatabaseRole, confine_to_tenant, connect, views_of
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
-from fencepost.worker.fanout import NotifyListener
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.sending.fanout import NotifyListener
 from fencepost.worker.worker import Worker
 from support import libraries
 from support.factories import subscribe

@@ -178,7 +178,7 @@ FAULTS: Final = read("""
 21 is unreachable, and packets are silently dropped | a cut cable between two hosts
   system/hosts/two_hosts: limits hold across hosts and a partitioned worker is fenced out
 22 is slow, so that every connection is busy | locks on the data being read
-  worker/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
+  worker/sending/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
   dashboard/api/outage: a read that takes too long is stopped with advice
 23 has no connection left | a limit of four; none, before and during traffic; a worker that starts before its database
   system/chaos/shortages: a running worker delivers with no connections left
@@ -191,7 +191,7 @@ FAULTS: Final = read("""
 25 deadlocks, conflicts, waits for locks | two sessions in both orders
   publishing/publish_races: batches that share keys never deadlock
   publishing/publish_races: concurrent key under repeatable read is a serialization failure
-  worker/leases/interleavings: concurrent 410 outcomes do not block each other
+  worker/sending/leases/interleavings: concurrent 410 outcomes do not block each other
 26 keeps an old snapshot | a reader whose transaction stays open under load
   system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
 27 is not vacuumed | an old snapshot keeps vacuum from removing dead rows
@@ -310,8 +310,8 @@ CASES: Final = read("""
 11 a job delayed for longer than a lease is delivered repeatedly | celery/kombu#337
   worker/sending/known_failures: c11 a retry far ahead is made once and when it is due
 13 a notification is lost, and the stored event is never sent | svix/svix-webhooks#1511
-  worker/fanout/notifications: listener polls and reconnects after losing its connection
-  worker/fanout/notifications: worker with doorbell off delivers without listen or notify
+  worker/sending/fanout/notifications: listener polls and reconnects after losing its connection
+  worker/sending/fanout/notifications: worker with doorbell off delivers without listen or notify
 15 after a restart of the database workers look alive and do nothing | svix/svix-webhooks#1844
   system/chaos/outage: postgresql restart under load loses no acknowledged event
   dashboard/server/database_unavailable: dashboard reconnects when the database is back
@@ -322,7 +322,7 @@ CASES: Final = read("""
 19 a slow database delays heartbeats, and work is done twice | blehnen/DotNetWorkQueue#294
   system/chaos/interleavings: c19 worker with slow heartbeats loses its lease and is fenced out
 22 a duplicate record makes its whole batch fail | hookdeck/outpost#953
-  worker/leases/interleavings: c22 duplicate outcome in a batch does not fail the batch
+  worker/sending/leases/interleavings: c22 duplicate outcome in a batch does not fail the batch
 23 a delivery that waits for a free slot is considered lost | rmyndharis/OpenWA#1607
   system/chaos/interleavings: deliveries waiting for a slot are not sent twice
 25 a whole batch runs under a lease that is sized for one job | reapit/foundations#10832
@@ -330,8 +330,8 @@ CASES: Final = read("""
 26 recovery stops after the first hundred jobs | dograh-hq/dograh#478
   worker/sending/known_failures: c26 five thousand expired leases are all reclaimed
 27 a stale worker completes a job that another worker now holds | frain-dev/convoy, queue.go
-  worker/leases/leases: stale worker changes nothing and its fenced write is recorded
-  worker/leases/leases: writes require both the right worker and the right token
+  worker/sending/leases/leases: stale worker changes nothing and its fenced write is recorded
+  worker/sending/leases/leases: writes require both the right worker and the right token
 
 # Retries, pauses and fairness
 
@@ -348,7 +348,7 @@ CASES: Final = read("""
   worker/worker: retry after is the minimum delay
 35 a 410 is tried again for days | Standard Webhooks, status codes
   worker/worker: 404 dead letters the delivery and 410 pauses the subscription
-  worker/leases/settlements: a 410 pauses its subscription once and says why
+  worker/sending/leases/settlements: a 410 pauses its subscription once and says why
 36 a name that cannot be resolved ends a delivery | hookdeck/outpost#314
   worker/sending/retry_cases: c36 delivery succeeds once dns resolves again
 37 a refused connection is not recorded as an attempt | hookdeck/outpost#828
@@ -369,7 +369,7 @@ CASES: Final = read("""
   worker/sending/known_failures: c47 paused deliveries wait for the resume and can be discarded
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
   health/pausing: the first failure after five days pauses once
-  worker/leases/interleavings: concurrent 410 outcomes do not block each other
+  worker/sending/leases/interleavings: concurrent 410 outcomes do not block each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
   worker/sending/known_failures: c50 hanging receiver does not block another receiver
 51 every failure sends an alert, so alerts get ignored | hookdeck/outpost#995
@@ -465,12 +465,12 @@ CASES: Final = read("""
 99 a payload too large for NOTIFY makes its insert fail | oban-bg/oban#791
   worker/sending/retry_cases: c99 large payload and 1000 events in one commit are delivered
 100 the LISTEN connection is lost, and the worker never wakes | QueueClassic/queue_classic#184
-  worker/fanout/notifications: notify counts as broken when no test notification arrives
+  worker/sending/fanout/notifications: notify counts as broken when no test notification arrives
   store/pooler: notify listener does not listen through the pooler
 101 an old transaction keeps dead rows, and claims get slow | NikolayS/pgque, benchmarks
   system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
 102 claims slow down as finished jobs accumulate | riverqueue/river#59
-  worker/leases/plans: no plan reads a table or a whole index
+  worker/sending/leases/plans: no plan reads a table or a whole index
 103 an idempotency key silently expires and creates another event | hookdeck/outpost#520
   publishing/publish_races: idempotency key is reusable after a concurrent delete
 
@@ -485,7 +485,7 @@ CASES: Final = read("""
   deliveries/single_actions: concurrent replays requeue a delivery once
   deliveries/bulk/replay_step: starting a replay twice is idempotent
 110 a bulk replay delays new events | Hookdeck, bulk retry
-  worker/leases/claims: replays get a fifth of the slots beside live deliveries
+  worker/sending/leases/claims: replays get a fifth of the slots beside live deliveries
   deliveries/bulk/replay_step: replay rate applies per subscription
 112 a timeline's duration keeps growing after its end, or is counted twice | riverqueue/riverui#364
   deliveries/segments: segments cover the time between rows without gaps

@@ -13,7 +13,7 @@ from fencepost.expressions.sandbox import TransformedBody
 from fencepost.models import ErrorClass
 from fencepost.store.sending.bodies import store_transformed_bodies
 from fencepost.store.sending.settlements import record_lease_outcomes
-from fencepost.worker import prepare
+from fencepost.worker.sending import prepare
 from support.records import Records
 
 CONDITION = "payload.total > 100"

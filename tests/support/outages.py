@@ -127,6 +127,6 @@ class Receivers:
 
 def use_shortlists(monkeypatch):
     """Have workers claim as they do in a wide outage, however few endpoints there are."""
-    monkeypatch.setattr("fencepost.worker.shortlist.MIN_UNLISTED", 0)
-    monkeypatch.setattr("fencepost.worker.shortlist.MIN_GROUP_SIZE", 1)
-    monkeypatch.setattr("fencepost.worker.shortlist.MAX_GROUP_SIZE", 1)
+    monkeypatch.setattr("fencepost.worker.sending.shortlist.MIN_UNLISTED", 0)
+    monkeypatch.setattr("fencepost.worker.sending.shortlist.MIN_GROUP_SIZE", 1)
+    monkeypatch.setattr("fencepost.worker.sending.shortlist.MAX_GROUP_SIZE", 1)

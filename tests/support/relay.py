@@ -17,10 +17,10 @@ from fencepost.store.connections import connect
 from fencepost.store.history import events
 from fencepost.store.relay import refusals, sources
 from fencepost.store.relay.outbox import outbox_table_ddl
-from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
+from fencepost.worker.sending.fanout import FanOutStep, OutboxPollScheduler
 
 LEASE = timedelta(hours=1)
 _INSERT = (

@@ -36,7 +36,7 @@ from fencepost.store.publishing import compression
 from fencepost.store.sending import bulk, fanout, holds
 from fencepost.store.sending.discards import draft_discard
 from fencepost.store.sending.replays import draft_replay
-from fencepost.worker.deferrals import ReviewDeferralsStep
+from fencepost.worker.jobs.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe
 from support.invariants import check
@@ -50,12 +50,12 @@ FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
 right after the commit."""
 
 STATEMENTS: Final = {
-    "heartbeat": "fencepost.worker.heartbeat.renew_leases",
-    "reaper": "fencepost.worker.heartbeat.reclaim_expired_leases",
-    "fanout": "fencepost.worker.fanout.fanout.fan_out",
-    "claim": "fencepost.worker.claim.claim_due_deliveries",
-    "attempt": "fencepost.worker.start.record_attempt_starts",
-    "settle": "fencepost.worker.settle.record_lease_outcomes",
+    "heartbeat": "fencepost.worker.sending.heartbeat.renew_leases",
+    "reaper": "fencepost.worker.sending.heartbeat.reclaim_expired_leases",
+    "fanout": "fencepost.worker.sending.fanout.fanout.fan_out",
+    "claim": "fencepost.worker.sending.claim.claim_due_deliveries",
+    "attempt": "fencepost.worker.sending.start.record_attempt_starts",
+    "settle": "fencepost.worker.sending.settle.record_lease_outcomes",
 }
 """The function to patch for each statement. ``attempt`` runs within the claim step."""
 

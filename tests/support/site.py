@@ -65,7 +65,7 @@ class Site:
 @contextmanager
 def open_site(url, settings, keyring, endpoint_keyring):
     with (
-        patch("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
+        patch("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
         psycopg.connect(url, autocommit=True) as db,
         closing(ReconnectingDbConnection(url, name="test")) as link,
     ):

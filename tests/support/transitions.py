@@ -35,10 +35,10 @@ from fencepost.store.statistics.rollups import (
     roll_up_new_trail_rows,
     try_lock_rollups,
 )
-from fencepost.worker.bulk import BulkReplayStep
-from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.health import TrackIncidentsStep
+from fencepost.worker.jobs.bulk import BulkReplayStep
+from fencepost.worker.jobs.health import TrackIncidentsStep
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.sending.claim import ReplayThrottle
 from support import WITHOUT_ROLES
 from support.factories import pass_time
 from support.waiting import eventually

@@ -51,7 +51,7 @@ def play_week(site, **options):
     url = site.environ["FENCEPOST_DATABASE_URL"]
     keyring = Keyring.parse(site.environ["FENCEPOST_ENDPOINT_KEYS"])
     with (
-        patch("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
+        patch("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
         closing(OrdinaryWeek(url, settings, keyring, **options)) as week,
     ):
         week.play()

@@ -124,7 +124,7 @@ class BaseWorld:
         self._open.callback(self.simulation.close)
         self._app = create_app(settings(url, keys=",".join(self.simulation.keys)), streams=1)
         self._open.callback(self._close_app)
-        self._enter(patch("fencepost.worker.smtp.send_email", self._take_mail))
+        self._enter(patch("fencepost.worker.jobs.smtp.send_email", self._take_mail))
         with self.simulation.root.transaction():
             conn = self.simulation.root
             self._dana = identities.add_user(

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from fencepost.worker.idle import IDLE_AFTER_SECONDS, IdleDetector
 from fencepost.worker.jobs import USUAL_PAUSE, Job
+from fencepost.worker.jobs.idle import IDLE_AFTER_SECONDS, IdleDetector
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.workers import SteppedWorker
 
@@ -27,7 +27,7 @@ def test_job_waits_for_its_interval_unless_its_step_names_a_pause(returned, paus
     ("idle", "is_busy", "runs"), [(300, False, 1), (300, True, 2), (0, False, 2)]
 )
 def test_idle_worker_skips_only_jobs_that_may_slow_down(link, monkeypatch, idle, is_busy, runs):
-    monkeypatch.setattr("fencepost.worker.idle.has_work_to_poll_for", lambda _: False)
+    monkeypatch.setattr("fencepost.worker.jobs.idle.has_work_to_poll_for", lambda _: False)
     clock = Mock(return_value=0)
     detector = IdleDetector(link, while_quiet=Mock(), clock=clock)
     detector.is_notified = lambda: True

@@ -19,8 +19,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
 from fencepost.store.connections import connect
 from fencepost.worker import hooks
-from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.sending.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.worker import Worker
 from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
@@ -190,7 +190,7 @@ def test_reaper_waits_for_pending_outcomes_after_a_database_outage(
 ) -> None:
     """Otherwise each request that was answered during the outage would be sent again."""
     monkeypatch.setattr(
-        "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
+        "fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
     )  # no other thread queues outcomes
     with closing(Simulation(db_url, settings, endpoint_keyring)) as simulation:
         other, holder = simulation.workers

@@ -416,7 +416,7 @@ def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> Sea
     return payload
 
 
-# NOTIFY from producers: OutboxPollScheduler in worker/fanout.py explains the protocol
+# NOTIFY from producers: OutboxPollScheduler in worker/sending/fanout.py explains the protocol
 
 
 @dataclass(frozen=True, slots=True)

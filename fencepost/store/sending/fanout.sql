@@ -1,5 +1,5 @@
 -- Turns outbox rows into deliveries.
--- A producer's NOTIFY only reduces latency; worker/fanout.py explains the protocol.
+-- A producer's NOTIFY only reduces latency; worker/sending/fanout.py explains the protocol.
 -- Arrays are wrapped in subqueries to hide their length from the planner,
 -- which then keeps one plan instead of planning every batch.
 

@@ -12,8 +12,8 @@ import pytest
 from fencepost.client import Fencepost
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.openapi import describe_api
+from fencepost.worker.jobs.upkeep import delete_expired_records
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import delete_expired_records
 from support.dashboard import Api
 from support.receiver import Answer, Receiver, in_turn
 

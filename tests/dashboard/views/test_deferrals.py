@@ -67,7 +67,7 @@ class Shop(Receivers):
 
 @pytest.fixture
 def shop(settings, endpoint_keyring, fresh_database, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     with fresh_database() as url, closing(Simulation(url, settings, endpoint_keyring, ())) as world:
         yield Shop(world)
 

@@ -17,7 +17,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription, rota
 from fencepost.store.health import account_summaries, mail
 from fencepost.store.history import events
 from fencepost.store.schema import head_revision
-from fencepost.worker.health import send_notices
+from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, matches, portal_client

@@ -19,8 +19,8 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from fencepost.store.sending import bulk, discards
-from fencepost.worker.bulk import BulkDiscardStep
 from fencepost.worker.jobs import USUAL_PAUSE
+from fencepost.worker.jobs.bulk import BulkDiscardStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.transitions import acting_as, dead_letter, deliver, fail, replay_during

@@ -18,7 +18,7 @@ from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.worker.bulk import BulkReplayStep
+from fencepost.worker.jobs.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, stop_time
 from support.transitions import (
     DANA,

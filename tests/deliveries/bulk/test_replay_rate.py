@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fencepost.worker.claim import (
+from fencepost.worker.sending.claim import (
     REPLAY_THROTTLE_TTL_SECONDS,
     THROTTLED_REPLAY_INTERVAL_SECONDS,
     THROTTLED_REPLAYS_PER_CLAIM,

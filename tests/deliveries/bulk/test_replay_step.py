@@ -16,7 +16,7 @@ from fencepost.models import Replay
 from fencepost.store.history import audit
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk, replays
-from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkReplayStep
+from fencepost.worker.jobs.bulk import IDLE_POLL_SECONDS, BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
 from support.transitions import (

@@ -15,7 +15,7 @@ from fencepost.models import Replay
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries, read_trail
 from fencepost.store.sending import bulk, replays
-from fencepost.worker.bulk import BulkReplayStep
+from fencepost.worker.jobs.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, trail
 from support.transitions import (
     DANA,

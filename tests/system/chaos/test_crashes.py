@@ -12,7 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.worker.stalls import MIN_PROCESS_FREEZE_SECONDS
+from fencepost.worker.sending.stalls import MIN_PROCESS_FREEZE_SECONDS
 from support.factories import trail
 from support.invariants import Shop
 from support.programs import STOP, Program, wait_for_workers

@@ -16,7 +16,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.worker.shares import INITIAL_SUBSCRIPTION_SHARE
+from fencepost.worker.sending.shares import INITIAL_SUBSCRIPTION_SHARE
 from support.factories import publish, subscribe
 from support.invariants import check
 from support.programs import Program, wait_for_workers

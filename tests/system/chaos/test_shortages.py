@@ -60,7 +60,9 @@ def test_a_running_worker_delivers_with_no_connections_left(db, shop, start, ord
     purposes = ("fanout", "heartbeat", "send", "upkeep")
     with shop.receiver() as receiver:
         a = start(
-            "a", moment="beat", action="import fencepost.worker.idle as i; i.IDLE_AFTER_SECONDS = 0"
+            "a",
+            moment="beat",
+            action="import fencepost.worker.jobs.idle as i; i.IDLE_AFTER_SECONDS = 0",
         )
         eventually(
             lambda: list_worker_connections(db) == [f"fencepost worker {p}" for p in purposes]

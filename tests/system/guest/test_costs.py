@@ -10,8 +10,9 @@ import pytest
 import requests
 
 from fencepost.store.sending import fanout
-from fencepost.worker import fanout as fan_out_step
-from fencepost.worker import idle, worker
+from fencepost.worker import worker
+from fencepost.worker.jobs import idle
+from fencepost.worker.sending import fanout as fan_out_step
 from support.dashboard import start, stop
 from support.host_app import PAY, pay, run
 from support.ports import free_port

@@ -7,7 +7,7 @@ from support.small_world import SmallWorld
 
 @pytest.fixture
 def new_small_world(fresh_database, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
 
     @contextmanager
     def make(**options):

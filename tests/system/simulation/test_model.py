@@ -127,7 +127,7 @@ def stories(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
+        "fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
     )  # no other thread queues outcomes, so do not wait for any
 
     @contextmanager
@@ -196,7 +196,7 @@ def test_hold_stops_deliveries_that_a_worker_has_just_claimed(
     fresh_database, settings, endpoint_keyring, monkeypatch
 ):
     """The default sequences seldom start a hold right after a claim."""
-    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     with (
         fresh_database() as url,
         closing(Simulation(url, settings, endpoint_keyring)) as simulation,

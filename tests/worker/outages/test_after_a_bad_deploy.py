@@ -43,7 +43,7 @@ class Shop(Receivers):
 
 @pytest.fixture
 def shop(fresh_database, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
         shop = Shop(world, Session(world.simulation.people, settings(url), "dashboard"))
         world.simulation.root.execute("UPDATE webhook_subscriptions SET event_types = '{none}'")

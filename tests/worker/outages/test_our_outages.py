@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
-from fencepost.worker.oauth import _result_for_missing_token
+from fencepost.worker.sending.oauth import _result_for_missing_token
 from support.outages import OK, UNAVAILABLE
 
 pytestmark = pytest.mark.slow

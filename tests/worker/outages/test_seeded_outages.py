@@ -133,7 +133,7 @@ def test_after_each_outage_every_event_arrives_in_time(receivers, seed, monkeypa
     if seed % 2:
         use_shortlists(monkeypatch)
     if seed % 3 == 1:
-        monkeypatch.setattr("fencepost.worker.in_flight.LeaseRegistry.is_congested", True)
+        monkeypatch.setattr("fencepost.worker.sending.in_flight.LeaseRegistry.is_congested", True)
     rng = random.Random(seed)
     story = Story(receivers, rng)
     for trouble in rng.choices([story.their_outage, story.our_outage, story.hold], [3, 2, 1], k=3):

@@ -87,7 +87,7 @@ def test_fan_out_sends_only_to_healthy_endpoints_during_a_retry_claim(
         worker.steps["fanout"]()
         return claims
 
-    monkeypatch.setattr("fencepost.worker.claim.claim_due_deliveries", claim_and_fan_out)
+    monkeypatch.setattr("fencepost.worker.sending.claim.claim_due_deliveries", claim_and_fan_out)
     simulation.wait(HOUR)
     simulation.beat()
     worker.steps["claim"]()
@@ -147,7 +147,7 @@ def test_a_paused_endpoint_gets_its_test_and_after_a_resume_its_events(crowd, re
 
 def test_a_tenant_gets_a_turn_for_each_of_its_failing_endpoints(receivers, monkeypatch):
     use_shortlists(monkeypatch)
-    monkeypatch.setattr("fencepost.worker.shortlist._SECONDS_PER_SUBSCRIPTION", 1)
+    monkeypatch.setattr("fencepost.worker.sending.shortlist._SECONDS_PER_SUBSCRIPTION", 1)
     for tenant in "ab" * 20:
         receivers.add(tenant=tenant)
     receivers.answer(RETRY_IN_AN_HOUR)

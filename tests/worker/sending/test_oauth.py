@@ -17,7 +17,7 @@ from werkzeug.serving import make_server
 from fencepost.deliveries import customer_wording, explanation
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history.timelines import read_detailed_delivery
-from fencepost.worker import oauth
+from fencepost.worker.sending import oauth
 from support.factories import publish
 from support.ports import free_port
 from support.programs import PREVIOUS, Program, of_release

@@ -11,8 +11,8 @@ from uuid import uuid4
 from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.store.sending.leases import ClaimedDelivery
 from fencepost.subscriptions.credentials import OAuth2Client
-from fencepost.worker.oauth import TokenCache
-from fencepost.worker.prepare import DecryptedEndpoint, PreparedDelivery
+from fencepost.worker.sending.oauth import TokenCache
+from fencepost.worker.sending.prepare import DecryptedEndpoint, PreparedDelivery
 
 HOUR, DAY = 3600, 86_400
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")

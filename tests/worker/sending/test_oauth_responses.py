@@ -6,7 +6,7 @@ import pytest
 
 from fencepost.models import AttemptResult
 from fencepost.subscriptions.credentials import OAuth2Client
-from fencepost.worker.oauth import (
+from fencepost.worker.sending.oauth import (
     DEFAULT_TOKEN_LIFETIME_SECONDS,
     MAX_TOKEN_LIFETIME_SECONDS,
     TokenNotIssuedError,

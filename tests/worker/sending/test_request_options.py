@@ -108,8 +108,8 @@ def test_a_certificate_that_is_added_takes_effect_through_the_proxy(sending, tmp
 
 @pytest.mark.programs
 def test_a_proxy_that_is_down_uses_no_attempt(sending, tmp_path, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.prepare.MIN_MISSING_KEY_DELAY", timedelta())
-    monkeypatch.setattr("fencepost.worker.send.PROXY_FAILURE_PAUSE_SECONDS", 0.2)
+    monkeypatch.setattr("fencepost.worker.sending.prepare.MIN_MISSING_KEY_DELAY", timedelta())
+    monkeypatch.setattr("fencepost.worker.sending.send.PROXY_FAILURE_PAUSE_SECONDS", 0.2)
     port = free_port()
     with (
         Receiver() as receiver,

@@ -16,9 +16,9 @@ from fencepost.store.connections import confine_to_tenant
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.workers import EndpointSlowdownCause, read_endpoint_slowdowns
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
-from fencepost.worker.heartbeat import RecordSlowedSubscriptionsStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.shares import SLOWDOWN_EXPIRY_SECONDS
+from fencepost.worker.sending.heartbeat import RecordSlowedSubscriptionsStep
+from fencepost.worker.sending.shares import SLOWDOWN_EXPIRY_SECONDS
 from support.factories import make_subscription, pass_time, publish, stop_time, subscribe
 from support.transports import RULES
 from support.workers import SteppedWorker

@@ -42,7 +42,7 @@ OTHERS = {
     "fencepost/systemd.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
     "worker/metrics.py": "listens for probes",
-    "worker/smtp.py": "sends to the operator's mail server",
+    "worker/jobs/smtp.py": "sends to the operator's mail server",
 }
 
 

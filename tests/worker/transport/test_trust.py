@@ -18,7 +18,7 @@ from fencepost import trust
 from fencepost.access import oidc
 from fencepost.client import Fencepost
 from fencepost.errors import FencepostError
-from fencepost.worker import smtp
+from fencepost.worker.jobs import smtp
 from fencepost.worker.transport import tls
 from fencepost.worker.transport.forwarding import send_once_to_any_address
 from fencepost.worker.transport.resolver import DnsResolver

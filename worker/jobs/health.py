@@ -1,0 +1,210 @@
+"""Background steps for endpoints in trouble: incidents, and their alerts and notices."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.errors import WrongNodeError
+from fencepost.health.alerts import ThresholdBreach
+from fencepost.health.incidents import Incident
+from fencepost.health.messages import alert_to_mail_item
+from fencepost.models import DEFAULT_RETENTION
+from fencepost.producer import Producer
+from fencepost.publish import publish_internal_events
+from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
+from fencepost.store.fleet import Node, read_fleet
+from fencepost.store.fleet.asking import node_deadline
+from fencepost.store.fleet.nodes import open_node_connections
+from fencepost.store.health import accounts, alerts, mail, notices, tracking
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
+from fencepost.worker.jobs import USUAL_PAUSE
+from fencepost.worker.jobs.batch_size import BatchSize
+from fencepost.worker.loop import ReconnectingDbConnection
+
+log = logging.getLogger(__name__)
+
+_RETRY_SECONDS: Final = 2.0  # after finding the incidents locked or behind
+_POLLS_PER_RECHECK: Final = 30  # of settled incidents
+NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=5)
+
+
+def _connect_to_node(node: Node, url: str, schema: str) -> Connection[Any]:
+    """Connect to another node of the fleet with the login of ``url``."""
+    return connect(
+        node.url(url),
+        role="worker",
+        schema=schema,
+        name="fencepost worker alerts",
+        statement_limit=NODE_STATEMENT_TIMEOUT,
+    )
+
+
+class TrackIncidentsStep:
+    """Brings the incidents up to date with the trail."""
+
+    def __init__(self, db: ReconnectingDbConnection, *, worker_id: str) -> None:
+        self._db = db
+        self._worker_id = worker_id
+        self._size = BatchSize()
+
+    def __call__(self) -> float:
+        """Update the incidents from one batch of trail rows, unless another worker is doing so."""
+        with self._db.borrow() as conn:
+            is_behind = self.update_incidents(conn) is False
+        return 0 if is_behind else USUAL_PAUSE
+
+    def update_incidents(self, conn: Connection[Any]) -> bool | None:
+        """Update the incidents from one batch of trail rows.
+
+        Return whether the incidents are now current, or None if another worker holds their lock.
+        """
+        with self._size.up_to(tracking.TRAIL_ROWS_PER_BATCH) as rows, conn.transaction():
+            set_short_lock_timeout(conn)
+            if not tracking.try_lock_incidents(conn):
+                return None
+            tracked = tracking.update_incidents(conn, worker_id=self._worker_id, rows=rows)
+        for step in tracked.steps:
+            log.info("incident.%s incident=%s cause=%s", step.kind, step.incident_id, step.note)
+        for subscription_id in tracked.paused:
+            log.warning("subscription.paused reason=failing subscription=%s", subscription_id)
+        return tracked.is_caught_up
+
+
+class SettleIncidentsStep:
+    """Settles the incidents that the trail does not, such as those that depend on other nodes."""
+
+    def __init__(
+        self, db: ReconnectingDbConnection, *, url: str = "", schema: str = "public"
+    ) -> None:
+        self._db = db
+        self._connect = partial(_connect_to_node, url=url, schema=schema)
+        self._polls = 0
+
+    def __call__(self) -> float:
+        """Ask the other nodes before taking the incidents' lock, since that can take seconds."""
+        with self._db.borrow() as conn:
+            clear = self._list_clear_on_all_nodes(conn)
+            self._polls += 1
+            is_recheck = self._polls % _POLLS_PER_RECHECK == 0
+            too_early = tracking.list_settled_too_early(conn) if is_recheck else []
+            with conn.transaction():
+                set_short_lock_timeout(conn)
+                if not tracking.try_lock_incidents(conn):
+                    return _RETRY_SECONDS
+                tracking.settle_unwatched_incidents(conn, clear)
+                tracking.unsettle_incidents(conn, too_early)
+        return USUAL_PAUSE
+
+    def _list_clear_on_all_nodes(self, conn: Connection[Any]) -> Sequence[Incident]:
+        if not (spread := tracking.list_spread_incidents(conn)):
+            return ()
+        with open_node_connections(read_fleet(conn), conn, self._connect) as reached:
+            if reached.away:
+                return ()
+            return [each for each in spread if not _is_stranded(conn, reached.conns.values(), each)]
+
+
+def _is_stranded(
+    here: Connection[Any], nodes: Iterable[Connection[Any]], incident: Incident
+) -> bool:
+    since = accounts.read_trouble_since(here, incident)
+    for node in nodes:
+        with node_deadline(node):
+            if accounts.is_stranded_here(node, incident, since):
+                return True
+    return False
+
+
+def update_alerts(
+    db: ReconnectingDbConnection,
+    *,
+    producer: Producer,
+    keep: timedelta,
+    incidents: TrackIncidentsStep,
+    url: str = "",
+    emails: Sequence[str] = (),
+) -> float:
+    """Open and close alerts, if that is due and no other worker is doing it.
+
+    Each changes in the same transaction as the event that announces it.
+    """
+    with db.borrow() as conn:
+        if producer.keyring.can_seal and alerts.is_evaluation_due(conn):
+            incidents.update_incidents(conn)
+            # Querying the other nodes can take seconds, so do it before taking the lock for
+            # evaluating alerts.
+            node_problems = _read_node_problems(conn, url, producer.schema)
+            with conn.transaction():
+                set_short_lock_timeout(conn)
+                if not alerts.try_lock_for_evaluation(conn):
+                    return USUAL_PAUSE
+                changed = alerts.open_and_close_alerts(
+                    conn, [*alerts.read_threshold_breaches(conn), *node_problems]
+                )
+                alerts.delete_old_alerts(conn, keep=keep)
+                if changed:
+                    from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
+
+                    events = [(alert.kind.event_type, alert_json(alert)) for alert in changed]
+                    publish_internal_events(conn, events, producer=producer)
+                    mail.queue_mail_for_operators(conn, emails, [*map(alert_to_mail_item, changed)])
+            for alert in changed:
+                state = "closed" if alert.closed_at else "opened"
+                log.warning("alert.%s kind=%s summary=%r", state, alert.kind, alert.summary)
+    return USUAL_PAUSE
+
+
+def _read_node_problems(conn: Connection[Any], url: str, schema: str) -> Sequence[ThresholdBreach]:
+    if not (fleet := read_fleet(conn)):
+        return ()
+    with open_node_connections(
+        fleet, conn, lambda node: _connect_to_node(node, url, schema)
+    ) as reached:
+        return alerts.read_node_problems(reached)
+
+
+def send_notices(
+    db: ReconnectingDbConnection,
+    producer: Producer,
+    *,
+    incidents: TrackIncidentsStep,
+    keep: timedelta = DEFAULT_RETENTION,
+    operators: Sequence[str] | None = None,
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS,
+) -> float:
+    """Notify customers of their endpoints' trouble, and also operators of expiring certificates.
+
+    Incidents are updated first, so that no notice reports trouble that has already ended.
+    ``operators`` are the addresses that get alerts, or None if this worker has no mail server.
+    """
+    if not producer.keyring.can_seal:
+        return USUAL_PAUSE
+    # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
+    # node that it moves to sends its notices about failing endpoints.
+    with suppress(WrongNodeError), translate_database_errors(), db.borrow() as conn:
+        if not incidents.update_incidents(conn):
+            return _RETRY_SECONDS
+        with conn.transaction():
+            set_short_lock_timeout(conn)
+            if not tracking.try_lock_incidents(conn):
+                return _RETRY_SECONDS
+            if due := notices.claim_due_notices(conn, keep=keep, can_mail=operators is not None):
+                notices.publish_notices(conn, due, producer, conventions)
+            if due and operators is not None:
+                notices.queue_notice_mail(conn, due, operators)
+        for notice in due:
+            if notice.is_about_certificate and notice.due_at:
+                log.warning(
+                    "certificate.%s subscription=%s expires_at=%s",
+                    notice.reason,
+                    notice.subscription_id,
+                    notice.due_at.isoformat(),
+                )
+    return USUAL_PAUSE

@@ -1,0 +1,1 @@
+"""The way of an event: ``fanout``, ``claim``, ``prepare``, ``start``, ``send`` and ``settle``."""
