@@ -305,12 +305,13 @@ class LaunchedWorker:
 def launched_worker(
     db: BenchmarkDatabase, launcher: str, settings: Mapping[str, str]
 ) -> Iterator[LaunchedWorker]:
-    """Run a worker through a launcher in ``worker/``."""
+    """Run a worker through a program of ``launchers/``."""
+    program = files("fencepost.bench.launchers") / launcher
     log = db.folder / "worker.log"
     with (
         log.open("ab") as out,
         subprocess.Popen(  # noqa: S603 - our own program
-            argv_exiting_with_parent([db.python, "-P", str(files("fencepost.worker") / launcher)]),
+            argv_exiting_with_parent([db.python, "-P", str(program)]),
             env={**db.environ, **settings},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

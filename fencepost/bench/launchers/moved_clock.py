@@ -16,10 +16,10 @@ from typing import Any, Final
 from fencepost.worker import __main__ as program
 from fencepost.worker import worker
 from fencepost.worker.loop import StepLoopThread
-from fencepost.worker.sending.stalls import ProcessFreezeDetector
 
 _BUSY_AFTER_SECONDS: Final = 1.0
 _real_seconds: Final = worker.monotonic_seconds
+_make_freeze_detector: Final = vars(worker)["ProcessFreezeDetector"]
 
 
 class _WakeEvent(threading.Event):
@@ -83,7 +83,7 @@ if __name__ == "__main__":
     vars(worker).update(
         monotonic_seconds=lambda: _real_seconds() + _Worker.ahead,
         StepLoopThread=_Loop,
-        ProcessFreezeDetector=lambda _: ProcessFreezeDetector(_real_seconds),  # a step is no freeze
+        ProcessFreezeDetector=lambda _: _make_freeze_detector(_real_seconds),  # a step is no freeze
     )
     vars(program).update(Worker=_Worker)
     sys.exit(program.main())
