@@ -200,7 +200,7 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
     assert "changed since" not in page
     records.conn.execute("UPDATE webhook_subscriptions SET updated_at = now() + '1 hour'")
     assert "changed since" in read(customer.get(f"/portal/_f/subscriptions/{sub}/state"))
-    assert str(first) in read(customer.get(f"/portal/_f/subscriptions/{sub}/lists"))
+    assert str(first) in read(customer.get(f"{HOME}/{sub}"))
     records.send(first, 200)
     records.send(second, 200)
     pass_time(records.conn, 3600)

@@ -43,7 +43,7 @@ def words(markup):
 
 
 def names(page):
-    return re.findall(r"<a data-main [^>]*>([^<]*)", page)
+    return re.findall(r"<a data-main [^>]*>(?:<bdi>)?([^<]*)", page)
 
 
 def fail(records, sub, error, *, is_dead=False, is_sent=True):

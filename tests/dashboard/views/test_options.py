@@ -212,7 +212,7 @@ def test_delivery_pages_explain_filter_and_oauth_outcomes(user, records, sub):
     assert "OAuth2 token" in page["tokenless"]
     assert ("it answered 503" in page["tokenless"]) == (not user.root)
     assert "Deliveries are waiting" in user.read(f"/subscriptions/{sub.id}")
-    assert "iltered out" in user.read("/deliveries")
+    assert "iltered out" in user.read("/events" if user.root else "/deliveries")
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", ids["tokenless"])
     records.beat()
     assert "your token server" in user.read(f"/subscriptions/{sub.id}/tests/{event}")
