@@ -25,12 +25,12 @@ from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
 from fencepost.operations.audit import list_audit_entries
-from fencepost.operations.header_parts import render_masked_headers
+from fencepost.operations.header_parts import read_header_parts
 from fencepost.store.history.timelines import StoredResponse
 from fencepost.store.sending.bodies import read_transformed_body
 from fencepost.store.statistics.endpoints import read_subscription_health
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
-from fencepost.subscriptions.request import build_request_headers
+from fencepost.subscriptions.request import Signing, build_request_headers
 from fencepost.text import escape_multiline_text, escape_to_one_line
 
 _ATTEMPT_END_STATES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})
@@ -200,35 +200,16 @@ def _rebuild_request_headers(
     sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
 ) -> Iterator[tuple[str, str]]:
     """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
-    at = int(sent.created_at.timestamp())
-    signature = subscription.signature_format
-    dummy_signature = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
-    secret_header_names = {signature.header, "webhook-signature"}
-    signature_headers = [
-        (name, CREDENTIAL_MASK if name in secret_header_names else value)
-        for name, value in dummy_signature
-    ]
-    _, *other_headers = build_request_headers(
+    _, *other_headers = _build_masked_headers(
+        delivery,
         subscription,
-        process_services().settings.conventions,
         content_type=event.content_type,
-        event_id=str(event.id),
-        event_type=delivery.event_type,
-        to_tenant=delivery.tenant is not None,
-        delivery_id=delivery.id,
+        tenant=event.tenant,
         attempt=number,
         token=CREDENTIAL_MASK if sent.fencing_token is None else sent.fencing_token,
-        signed=(at, signature_headers),
-        # Pass the event's tenant only if the subscription is for all tenants ("*"), as its
-        # deliveries have no tenant of their own.
-        tenant=None if delivery.tenant else event.tenant,
+        timestamp=int(sent.created_at.timestamp()),
+        mask=CREDENTIAL_MASK,
         trace=traces.parse(event.traceparent, event.tracestate),
-        custom=[
-            *_masked_secret_headers(subscription, CREDENTIAL_MASK),
-            *render_masked_headers(
-                ctx, subscription, delivery, tenant=event.tenant, timestamp=at, mask=CREDENTIAL_MASK
-            ),
-        ],
     )
     with suppress(KeyUnavailableError, UndecryptableError):
         transformed = read_transformed_body(
@@ -240,9 +221,37 @@ def _rebuild_request_headers(
     yield from other_headers
 
 
-def _masked_secret_headers(subscription: Subscription, mask: str) -> list[tuple[str, str]]:
+def _build_masked_headers(
+    delivery: Delivery,
+    subscription: Subscription,
+    *,
+    content_type: str,
+    tenant: str | None,
+    attempt: int,
+    token: int | str,
+    timestamp: int,
+    mask: str,
+    trace: traces.Trace | None = None,
+) -> Sequence[tuple[str, str]]:
+    """Build the headers as a worker does, with ``mask`` in place of what is secret."""
+    parts = read_header_parts(ctx, subscription, delivery, tenant=tenant)
     bearer = [("Authorization", f"Bearer {mask}")] if subscription.oauth2 else []
-    return [*((name, mask) for name in subscription.header_names), *bearer]
+    return build_request_headers(
+        subscription,
+        process_services().settings.conventions,
+        content_type=content_type,
+        event_id=str(delivery.event_id),
+        event_type=delivery.event_type,
+        to_tenant=delivery.tenant is not None,
+        delivery_id=delivery.id,
+        attempt=attempt,
+        token=token,
+        signing=Signing(subscription.signature_format, timestamp, mask, parts),
+        # Only the deliveries of a subscription for all tenants ("*") have no tenant of their own.
+        tenant=None if delivery.tenant else tenant,
+        trace=trace,
+        custom=[*((name, mask) for name in subscription.header_names), *bearer],
+    )
 
 
 def headers_for_manual_resend(
@@ -256,27 +265,18 @@ def headers_for_manual_resend(
 
     ``tenant`` is the event's tenant.
     """
-    now = int(time.time())
-    headers = build_request_headers(
+    headers = _build_masked_headers(
+        delivery,
         subscription,
-        process_services().settings.conventions,
         content_type=content_type,
-        event_id="",
-        event_type=delivery.event_type,
-        to_tenant=delivery.tenant is not None,
-        delivery_id=delivery.id,
+        tenant=tenant,
         attempt=attempt or delivery.attempt_count + 1,
         token="",
-        signed=None,
-        tenant=None if delivery.tenant else tenant,
-        custom=[
-            *_masked_secret_headers(subscription, "***"),
-            *render_masked_headers(
-                ctx, subscription, delivery, tenant=tenant, timestamp=now, mask="***"
-            ),
-        ],
+        timestamp=int(time.time()),
+        mask="***",
     )
-    return [(name, value) for name, value in headers if value]
+    signed = {"webhook-id", "webhook-timestamp", *subscription.signature_format.header_names}
+    return [(name, value) for name, value in headers if value and name not in signed]
 
 
 # Decoding: follow the headers, or guess as a browser would

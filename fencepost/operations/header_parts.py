@@ -12,7 +12,6 @@ from fencepost.operations.context import OperationContext
 from fencepost.store.configuration.event_types import read_display_labels
 from fencepost.store.history.events import read_decrypted_refs
 from fencepost.subscriptions import templates
-from fencepost.subscriptions.headers import HeaderNameAndValue
 
 
 def read_placeholder_values(
@@ -40,23 +39,17 @@ def read_placeholder_values(
     )
 
 
-def render_masked_headers(
-    ctx: OperationContext,
-    subscription: Subscription,
-    delivery: Delivery,
-    *,
-    tenant: str | None,
-    timestamp: int,
-    mask: str,
-) -> list[HeaderNameAndValue]:
-    """Render a delivery's header templates, with ``mask`` for each part that needs the secret."""
+def read_header_parts(
+    ctx: OperationContext, subscription: Subscription, delivery: Delivery, *, tenant: str | None
+) -> dict[str, str]:
+    """Return the values of the placeholders for a delivery. ``tenant`` is the event's tenant."""
     lines = subscription.header_templates
     refs = {}
     if templates.needs_event_refs(lines):
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = read_decrypted_refs(ctx.conn, ctx.keyring, delivery.event_id)
     conventions = ctx.settings.conventions
-    values = read_placeholder_values(
+    return read_placeholder_values(
         ctx,
         lines,
         event_id=delivery.event_id,
@@ -67,4 +60,3 @@ def render_masked_headers(
         refs=refs,
         delivery_id=delivery.id,
     )
-    return templates.render_headers(lines, values, timestamp=timestamp, signer=mask)

@@ -227,7 +227,7 @@ class Listener:
             delivery_id=uuid4(),
             attempt=1,
             token=1,
-            signed=None,
+            signing=None,
             tenant=event.tenant if self.tenant == events.TENANT_WILDCARD else None,
             trace=traces.parse(event.traceparent, event.tracestate),
         )

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import string
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 from urllib.parse import quote
 from uuid import UUID
 
 from fencepost import events, traces
+from fencepost.subscriptions import templates
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.subscriptions.headers import HeaderNameAndValue
 from fencepost.subscriptions.options import SendingOptions
+from fencepost.subscriptions.signing import SignatureFormat
 
 _TENANT_HEADER_SAFE_CHARS: Final = string.punctuation.replace("%", "")
+
+
+class Signing(NamedTuple):
+    """What a request's signature and its header templates are made from."""
+
+    signature: SignatureFormat
+    timestamp: int
+    signer: templates.SigningSecretsAndBody | str  # on a page, the mask for what needs the secret
+    header_parts: Mapping[str, str]
 
 
 def effective_user_agent(options: SendingOptions, conventions: InstallationConventions) -> str:
@@ -32,7 +43,7 @@ def build_request_headers(
     delivery_id: UUID,
     attempt: int,
     token: int | str,
-    signed: tuple[int, Sequence[HeaderNameAndValue]] | None,
+    signing: Signing | None,
     tenant: str | None = None,
     trace: traces.Trace | None = None,
     custom: Sequence[HeaderNameAndValue] = (),
@@ -49,7 +60,7 @@ def build_request_headers(
         delivery_id: the delivery's id.
         attempt: the attempt's number, from 1.
         token: the lease's fencing token.
-        signed: the timestamp and the signature's headers, or None to leave them out.
+        signing: None leaves out the timestamp, the signature and the header templates.
         tenant: the event's tenant, given only if the subscription is for all tenants (``*``).
         trace: the event's trace context. Other headers of the same names replace it.
         custom: the subscription's own headers.
@@ -59,10 +70,17 @@ def build_request_headers(
         ("User-Agent", effective_user_agent(options, conventions)),
         ("webhook-id", event_id),
     ]
-    if signed:
-        timestamp, signature_headers = signed
-        headers.append(("webhook-timestamp", str(timestamp)))
-        headers += signature_headers
+    if signing:
+        headers.append(("webhook-timestamp", str(signing.timestamp)))
+        headers += _signature_headers(signing, event_id)
+    if signing and options.header_templates:
+        templated = templates.render_headers(
+            options.header_templates,
+            signing.header_parts,
+            timestamp=signing.timestamp,
+            signer=signing.signer,
+        )
+        custom = (*custom, *templated)
     names = conventions.header_names
     delivery_headers = [
         (names.delivery, str(delivery_id)),
@@ -83,6 +101,16 @@ def build_request_headers(
     if trace:
         delivery_headers += _trace_headers(trace, (*headers, *delivery_headers, *custom))
     return (*headers, *delivery_headers, *custom)
+
+
+def _signature_headers(signing: Signing, event_id: str) -> list[HeaderNameAndValue]:
+    signature, timestamp, signer, _ = signing
+    if not isinstance(signer, str):
+        secrets, body = signer
+        return signature.sign(secrets, message_id=event_id, timestamp=timestamp, body=body)
+    secret_names = {signature.header, "webhook-signature"}
+    sample = signature.sign(["-"], message_id=event_id, timestamp=timestamp, body=b"")
+    return [(name, signer if name in secret_names else value) for name, value in sample]
 
 
 def _trace_headers(

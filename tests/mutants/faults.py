@@ -201,8 +201,8 @@ FAULTS: Final = [
     Fault(
         "webhook-id is another one at each attempt",
         "worker/sending/send.py",
-        "message_id = str(claimed.event_id)",
-        'message_id = f"{claimed.event_id}-{attempted.attempt_count}"',
+        "event_id=str(claimed.event_id),",
+        'event_id=f"{claimed.event_id}-{attempted.attempt_count}",',
         (MODEL, _WORKER),
     ),
     Fault(

@@ -35,7 +35,7 @@ from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.store.sending.workers import EndpointSlowdownCause
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.options import follows_endpoint_health
-from fencepost.subscriptions.request import build_request_headers
+from fencepost.subscriptions.request import Signing, build_request_headers
 from fencepost.traces import extract_trace_id
 from fencepost.worker import hooks
 from fencepost.worker.sending.in_flight import LeaseRegistry
@@ -85,20 +85,13 @@ def build_signed_request(
     """Build and sign the request, with the timestamp of its ATTEMPTED row."""
     claimed = prepared.claimed
     endpoint = prepared.endpoint
-    timestamp = int(attempted.now.timestamp())
-    message_id = str(claimed.event_id)
-    signature = endpoint.signature.sign(
-        endpoint.secrets, message_id=message_id, timestamp=timestamp, body=prepared.body
-    )
     sealed = endpoint.sealed
-    custom = endpoint.headers
-    if sealed.header_templates:
-        signer = templates.SigningSecretsAndBody(endpoint.secrets, prepared.body)
-        values = prepared.header_parts or {}
-        template_headers = templates.render_headers(
-            sealed.header_templates, values, timestamp=timestamp, signer=signer
-        )
-        custom = (*custom, *template_headers)
+    signing = Signing(
+        endpoint.signature,
+        int(attempted.now.timestamp()),
+        templates.SigningSecretsAndBody(endpoint.secrets, prepared.body),
+        prepared.header_parts or {},
+    )
     needs_response_body = (
         sealed.success_text or sealed.failure_text or sealed.transform in chat.BODY_TEMPLATES
     )
@@ -112,16 +105,16 @@ def build_signed_request(
             sealed,
             endpoint.conventions,
             content_type=prepared.content_type,
-            event_id=message_id,
+            event_id=str(claimed.event_id),
             event_type=claimed.event_type,
             to_tenant=sealed.has_tenant,
             delivery_id=claimed.lease.delivery_id,
             attempt=attempted.attempt_count,
             token=claimed.lease.fencing_token,
-            signed=(timestamp, signature),
+            signing=signing,
             tenant=prepared.named_tenant,
             trace=prepared.trace,
-            custom=custom,
+            custom=endpoint.headers,
         ),
         body=prepared.body,
         is_to_tenant=endpoint.sealed.has_tenant,
