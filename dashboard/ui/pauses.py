@@ -10,7 +10,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.deliveries.filters import AuditLogFilter
-from fencepost.models import UNEXPLAINED_PAUSE_REASON, Subscription
+from fencepost.models import Subscription
 from fencepost.subscriptions.states import ChangeCause
 
 
@@ -34,7 +34,7 @@ def describe_stop(sub: Subscription, since: datetime | None) -> str:
 def _describe_pause_for_customer(sub: Subscription, cause: ChangeCause, actor: str | None) -> str:
     if cause.is_automatic:
         return f"automatically: {sub.paused_reason}. Fix your server, then resume"
-    if actor is None or sub.paused_reason == UNEXPLAINED_PAUSE_REASON:
+    if actor is None or cause is not ChangeCause.CUSTOMER:
         return f"by {process_services().settings.portal_name or 'us'}. Contact support to learn why"
     is_default_reason = sub.paused_reason == f"paused by {actor}"
     return "by you" if is_default_reason else f"by you: {sub.paused_reason}"
