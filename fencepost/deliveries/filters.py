@@ -447,6 +447,8 @@ class FilterParameter:
     Attributes:
         parse: takes the name and one value, or all values if the filter is repeatable.
         value: the placeholder in help texts, as in ``--min-attempts N``. ``0|1`` makes a switch.
+        condition: the name of its SQL in ``store/lists.sql``, where ``%(f_NAME)s`` is its value.
+            None if the SQL depends on the value or on other filters: ``store/lists.py`` chooses it.
         needs_scan: no index serves the filter, so a list scans a limited number of rows per page.
         is_for_dlq: the filter is useful in a list of only dead letters.
         since: the schema revision that workers need in order to run a bulk action with this filter.
@@ -458,6 +460,7 @@ class FilterParameter:
     label: str
     help: str
     _: KW_ONLY
+    condition: str | None = None
     flags: tuple[str, ...] = ()
     is_repeatable: bool = False
     needs_scan: bool = False
@@ -505,7 +508,14 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
     each.name: each
     for each in (
         FilterParameter(
-            "id", parse_ids, "ID", "id", "the delivery's id", is_repeatable=True, is_in_portal=True
+            "id",
+            parse_ids,
+            "ID",
+            "id",
+            "the delivery's id",
+            condition="ids_condition",
+            is_repeatable=True,
+            is_in_portal=True,
         ),
         FilterParameter("tenant", _parse_tenants, "ID", "tenant", "the tenant", is_repeatable=True),
         FilterParameter(
@@ -592,6 +602,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "N",
             "min. attempts",
             "at least this many attempts",
+            condition="min_attempts_condition",
             needs_scan=True,
         ),
         FilterParameter(
@@ -600,6 +611,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "N",
             "max. attempts",
             "at most this many attempts",
+            condition="max_attempts_condition",
             needs_scan=True,
         ),
         FilterParameter(
@@ -625,6 +637,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "ID",
             "replay",
             "the bulk replay that last touched it",
+            condition="replay_condition",
             is_in_portal=True,
         ),
         FilterParameter(
@@ -649,6 +662,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "ID",
             "worker",
             "a worker that held it at any time",
+            condition="worker_condition",
             needs_scan=True,
         ),
         FilterParameter(
@@ -672,6 +686,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "0|1",
             "paused",
             "whether its subscription or tenant is paused",
+            condition="paused_condition",
             needs_scan=True,
             is_for_dlq=False,
             since="0132",
@@ -688,7 +703,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
     )
 }
-"""The filters of delivery lists. ``store/lists.py`` has their SQL."""
+"""The filters of delivery lists."""
 DELIVERY_FILTER_PARAM_NAMES: Final = tuple(FILTER_PARAMETERS)
 _REPEATABLE_PARAMETERS: Final = frozenset(
     name for name, each in FILTER_PARAMETERS.items() if each.is_repeatable

@@ -14,6 +14,7 @@ from fencepost.deliveries.filters import (
     BACKLOG_STATISTIC_NAME,
     COUNT_STATISTIC_NAMES,
     DURATION_STATISTIC_NAMES,
+    FILTER_PARAMETERS,
     NO_RESPONSE_STATUS_RANGE,
     DeliveryFilter,
     StatusCodeRange,
@@ -72,7 +73,8 @@ def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     ``scope`` must have absolute times (see ``resolve_relative_times``).
     """
     parts = [
-        *_id_and_state_conditions(scope),
+        *_declared_conditions(scope),
+        *_owner_and_state_conditions(scope),
         *_time_range_conditions(scope),
         *_status_and_error_conditions(scope),
         *_search_and_history_conditions(scope),
@@ -87,9 +89,15 @@ def one_index_covers_states(states: Collection[State]) -> bool:
     return any(group.issuperset(states) for group, _ in _STATE_PREDICATES)
 
 
-def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
-    if scope.id:
-        yield sql.SQL(_SQL.ids_condition), {"f_id": list(scope.id)}
+def _declared_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
+    for each in FILTER_PARAMETERS.values():
+        value = getattr(scope, each.filter_field_name)
+        if each.condition and value not in (None, ()):
+            params = {f"f_{each.name}": list(value) if each.is_repeatable else value}
+            yield sql.SQL(getattr(_SQL, each.condition)), params
+
+
+def _owner_and_state_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if len(scope.tenant) == 1:
         yield sql.SQL(_SQL.tenant_condition), {"f_tenant": scope.tenant[0]}
     elif scope.tenant:
@@ -146,7 +154,6 @@ def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWi
     if scope.failed_with and not scope.retry_causes:
         failure = _is_one_of_failures(scope.failed_with)
         yield sql.SQL(_SQL.failed_with_condition).format(failure=failure), {}
-    yield from _attempt_and_duration_conditions(scope)
 
 
 def _is_one_of_failures(failures: Sequence[StatusCodeRange | ErrorClass]) -> sql.Composable:
@@ -157,15 +164,6 @@ def _is_one_of_failures(failures: Sequence[StatusCodeRange | ErrorClass]) -> sql
         else sql.SQL(_SQL.is_failure_with_error).format(error=str(each))
         for each in failures
     )
-
-
-def _attempt_and_duration_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
-    if scope.min_attempts is not None:
-        yield sql.SQL(_SQL.min_attempts_condition), {"f_min_attempts": scope.min_attempts}
-    if scope.max_attempts is not None:
-        yield sql.SQL(_SQL.max_attempts_condition), {"f_max_attempts": scope.max_attempts}
-    if scope.min_ms is not None and scope.counted not in DURATION_STATISTIC_NAMES:
-        yield sql.SQL(_SQL.min_duration_condition), {"f_min_ms": scope.min_ms}
 
 
 def _http_status_condition(code: StatusCodeRange) -> sql.Composable:
@@ -179,21 +177,17 @@ def _http_status_condition(code: StatusCodeRange) -> sql.Composable:
 def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.q is not None or scope.ref_hash:
         yield _search_text_condition(scope)
-    if scope.replay is not None:
-        yield sql.SQL(_SQL.replay_condition), {"f_replay": scope.replay}
     if scope.incident or scope.account:
         params = account_conditions.incident_params(scope.incident, scope.incident_span)
         yield _account_condition(scope), params
-    if scope.worker is not None:
-        yield sql.SQL(_SQL.worker_condition), {"f_worker": scope.worker}
     if scope.fenced is not None:
         condition = _SQL.has_fenced_write if scope.fenced else _SQL.has_no_fenced_write
         yield sql.SQL(condition), {}
     if scope.discarded is not None:
         condition = _SQL.is_discarded if scope.discarded else _SQL.is_not_discarded
         yield sql.SQL(condition), {}
-    if scope.paused is not None:
-        yield sql.SQL(_SQL.paused_condition), {"f_paused": scope.paused}
+    if scope.min_ms is not None and scope.counted not in DURATION_STATISTIC_NAMES:
+        yield sql.SQL(_SQL.min_duration_condition), {"f_min_ms": scope.min_ms}
 
 
 def _account_condition(scope: DeliveryFilter) -> sql.Composable:

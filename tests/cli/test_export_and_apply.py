@@ -7,16 +7,16 @@ from random import Random
 
 import psycopg
 import pytest
-import trustme
 
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration import snapshot
 from fencepost.store.configuration.secrets import read_subscription_secrets
-from fencepost.subscriptions import options, signing
+from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.spec import parse_subscription_spec
 from support.commands import Commands
+from support.option_samples import samples_of
 
 pytestmark = pytest.mark.slow
 
@@ -44,29 +44,12 @@ INSTALLATIONS = (
         "retry_statuses": "401,404",
     },
 )
-SAMPLES = {
-    options.BooleanType: lambda _: [True, False],
-    options.ChoiceType: lambda option: option.kind.values,
-    options.NumberType: lambda option: [option.kind.lowest or 0.5, 20, option.kind.highest],
-    options.TextType: lambda option: [option.flag.strip("-"), "007", "no"],
-    options.RegexTextType: lambda _: ["body", "v0:timestamp:body"],
-    options.MediaTypeOptionType: lambda _: ["application/cloudevents+json"],
-    options.HttpStatusSetType: lambda option: [[option.kind.status.lowest], [404, 409], [503]],
-    options.EventTypePatternsType: lambda _: [["a.*", "b"], ["fencepost.*"]],
-    options.HeaderTemplatesType: lambda _: [[], ["X-Id: {event.id}"]],
-    options.CelExpressionType: lambda option: [
-        "payload.a" if option.name == "filter" else "slack",
-        "payload.b",
-    ],
-    options.CaCertificatesType: lambda _: [trustme.CA().cert_pem.bytes().decode()],
-}
-"""Values for each type of option."""
 
 
 def random_entry(random, conventions, share, **fixed):
     """Give a share of the options a value, and drop those that conflict."""
     fields = {
-        name: random.choice(SAMPLES[type(option.kind)](option))
+        name: random.choice(samples_of(option))
         for name, option in OPTIONS_BY_NAME.items()
         if random.random() < share
     }
@@ -94,11 +77,13 @@ def stored(url, keyring):
         return subs, conn.execute(tenants).fetchall()
 
 
+@pytest.mark.complete
 def test_sample_installations_cover_every_option_with_a_setting():
     declared = {name for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
     assert declared == INSTALLATIONS[-1].keys()
 
 
+@pytest.mark.complete
 def test_every_option_and_pause_survives_export_and_apply(
     fencepost, db_url, environ, settings, fresh_database, endpoint_keyring
 ):

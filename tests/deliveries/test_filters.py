@@ -17,10 +17,36 @@ from fencepost.deliveries.filters import (
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
+from fencepost.store.lists import filter_to_sql
 
 SUB = "0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e5f"
 OTHER = "0198c9e4-3c5e-7b3a-9d2f-0a1b2c3d4e60"
 NOW = datetime(2026, 11, 30, 17, tzinfo=UTC)
+EVERY_PARAMETER = {
+    "id": [SUB],
+    "tenant": [" a/b ", "acme"],
+    "sub": [SUB, OTHER],
+    "state": ["delivered", "dlq"],
+    "phase": ["sleeping"],
+    "type": ["crm.*", "invoice.paid"],
+    "from": ["2026-11-30T16:55:01.123456Z"],
+    "to": ["-15m"],
+    "code": ["none", "400-404", "503", "5xx"],
+    "err": ["dns", "timeout"],
+    "min_attempts": ["1"],
+    "max_attempts": ["5"],
+    "min_ms": ["250"],
+    "q": ["ord_88213"],
+    "replay": [OTHER],
+    "incident": [SUB],
+    "account": ["held"],
+    "counted": ["total"],
+    "failed_with": ["503", "timeout"],
+    "paused": ["1"],
+    "worker": ["worker-a1"],
+    "fenced": ["1"],
+    "discarded": ["0"],
+}
 
 
 def read(**params: str | list[str]) -> DeliveryFilter:
@@ -34,32 +60,16 @@ def test_no_parameter_means_everything() -> None:
     assert read().describe() == "everything"
 
 
+@pytest.mark.complete
+@pytest.mark.parametrize("name", DELIVERY_FILTER_PARAM_NAMES)
+def test_every_parameter_has_a_condition(name):
+    scope = DeliveryFilter.from_params({name: EVERY_PARAMETER[name]}).with_absolute_times(NOW)
+    assert filter_to_sql(scope)[0] != filter_to_sql(DeliveryFilter())[0]
+
+
+@pytest.mark.complete
 def test_every_parameter_is_read_and_written_back() -> None:
-    params = {
-        "id": [SUB],
-        "tenant": [" a/b ", "acme"],
-        "sub": [SUB, OTHER],
-        "state": ["delivered", "dlq"],
-        "phase": ["sleeping"],
-        "type": ["crm.*", "invoice.paid"],
-        "from": ["2026-11-30T16:55:01.123456Z"],
-        "to": ["-15m"],
-        "code": ["none", "400-404", "503", "5xx"],
-        "err": ["dns", "timeout"],
-        "min_attempts": ["1"],
-        "max_attempts": ["5"],
-        "min_ms": ["250"],
-        "q": ["ord_88213"],
-        "replay": [OTHER],
-        "incident": [SUB],
-        "account": ["held"],
-        "counted": ["total"],
-        "failed_with": ["503", "timeout"],
-        "paused": ["1"],
-        "worker": ["worker-a1"],
-        "fenced": ["1"],
-        "discarded": ["0"],
-    }
+    params = EVERY_PARAMETER
     found = DeliveryFilter.from_params(params)
     assert set(params) == set(DELIVERY_FILTER_PARAM_NAMES)
     assert found.sub == (UUID(SUB), UUID(OTHER))

@@ -224,6 +224,7 @@ def test_sort_oldest_lists_the_oldest_deliveries_first(
     assert [each["id"] for each in back] == ids[2:4]
 
 
+@pytest.mark.complete
 def test_every_filter_is_declared(api: Api) -> None:
     view: Any = api.client.application.view_functions["api.list_deliveries"]
     assert set(declared_query_parameters(view)) == {
