@@ -1,4 +1,4 @@
-# `make` alone lists the targets.
+# `make` alone lists the targets of everyday work, and `make help-all` the rest.
 # Needs Python, make 3.81 or later and a shell; PYTHON chooses the Python.
 # Each check is a target of its own, such as lint.mypy, so that `make --keep-going` runs them all.
 
@@ -86,8 +86,12 @@ test test-slow test-all: export GLIBC_TUNABLES := glibc.malloc.hugetlb=1:glibc.m
 .DEFAULT_GOAL := help
 .PHONY: $(shell sed -n 's/^\([a-z][a-z0-9.-]*\):.*/\1/p' Makefile)
 
+EVERYDAY := setup demo check test format lint docs site screenshots help-all
+LIST_TARGETS = @awk -F ':.*\#\# ' -v everyday=' $(EVERYDAY) ' \
+    '/^[a-z0-9-]+:.*\#\# / && (index(everyday, " " $$1 " ") > 0) == $(1) { printf "make %-18s %s\n", $$1, $$2 }' Makefile
+
 help:
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' Makefile
+	$(call LIST_TARGETS,1)
 
 needs.%:
 	@sh scripts/needs.sh $(if $(wildcard $(BIN)/pip),,python) $(NEEDS.$*)
@@ -111,9 +115,10 @@ $(BUILDER): constraints.txt scripts/setup.sh
 demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and traffic
 	@FENCEPOST_HOME="$${FENCEPOST_HOME:-.fencepost-demo}" $(BIN)/fencepost demo
 
-check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and fencing
+check: lint.ruff lint.format ## the quick checks: ruff, unit tests, fencing, and that options and filters are complete
 	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport
 	$(PYTEST) -q tests/worker/sending/leases/test_leases.py
+	$(PYTEST) -q -n 2 -m complete $$(grep -rl --include='test_*.py' mark.complete tests)
 
 test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; three to eight minutes on two cores
 # One process more than there are cores, because tests also wait for timeouts and polls.
@@ -324,3 +329,6 @@ pins: setup ## check that the pins install from wheels on every supported system
 # It does not wait for `setup`, which fails while the pins contradict pyproject.toml.
 constraints: $(if $(wildcard $(BIN)/uv),,setup) ## pin new dependencies; UPGRADE=1 pins the newest versions of everything
 	$(BIN)/python scripts/pins.py $(if $(UPGRADE),--upgrade,--write)
+
+help-all: ## the other targets: slow tests, CI, soaks and releases
+	$(call LIST_TARGETS,0)

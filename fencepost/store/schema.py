@@ -450,7 +450,7 @@ def execute_in_views(name: str) -> None:
     """Run a file that defines tenants' views, with their schema first in the search path.
 
     In the file, a name refers to the tenants' view if that exists, and otherwise to the table. To
-    redefine a view from its table, drop it first.
+    replace a view, name its table with the schema, which is ``(current_schemas(false))[2]``.
     """
     conn = execute_sql()
     schema = _schema_being_migrated()

@@ -37,10 +37,18 @@ def test_every_make_target_that_is_named_exists() -> None:
         assert named <= targets, document
 
 
-def test_make_alone_lists_every_target() -> None:
-    listed = subprocess.run(["make", "-C", ROOT], check=True, capture_output=True, text=True).stdout
-    for target in ("setup", "demo", "test", "lint"):
-        assert f"make {target} " in listed
+def listed_by(*targets):
+    listed = subprocess.check_output(["make", "-C", ROOT, *targets], text=True)
+    return set(re.findall(r"^make (\S+) ", listed, re.MULTILINE))
+
+
+def test_make_alone_lists_the_everyday_targets_and_help_all_the_rest() -> None:
+    makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
+    described = set(re.findall(r"^([a-z0-9-]+):.*## ", makefile, re.MULTILINE))
+    everyday = listed_by()
+    assert {"demo", "check", "test", "lint", "help-all"} <= everyday
+    assert len(everyday) <= 12
+    assert listed_by("help-all") == described - everyday
 
 
 def prose(document: Path) -> str:

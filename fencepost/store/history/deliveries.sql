@@ -261,7 +261,7 @@ judged AS MATERIALIZED (
              FROM webhook_delivery_attempts a
             WHERE f.from_state = 'RETRIED' AND f.next_attempt_at <= t.now
               AND a.delivery_id = f.id AND a.seq = f.seq - 1 AND a.state = 'REPLAYED'
-           OFFSET 0) r ON true                         -- OFFSET 0 forces one index lookup per row
+           OFFSET 0) r ON true
 ),
 moved AS (
     UPDATE webhook_deliveries d

@@ -88,7 +88,6 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
                AND s.filter IS NOT NULL AND s.removed_at IS NULL
              ORDER BY coalesce(s.tenant, '') LIMIT 1)) IS TRUE AS may_be_filtered
   FROM chosen o
-  -- OFFSET 0 forces a lookup by key for each row. Otherwise the planner may hash whole tables.
  CROSS JOIN LATERAL (
        SELECT e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent, e.tracestate,
               e.idempotency_key IS NOT NULL AS is_keyed, e.only_subscription_id IS NOT NULL AS is_for_one

@@ -1,14 +1,10 @@
 -- Every claim increments the delivery's fencing token. Every later write is guarded by id, worker_id and that token.
 --
--- Idioms that keep batches free of deadlocks, and plans independent of stale statistics:
+-- CONTRIBUTING.md explains the idioms that steer the planner. These keep batches free of deadlocks:
 -- - Each row is locked by its own primary-key lookup, with SKIP LOCKED.
---   The planner never flattens a lateral subquery that locks,
---   and coalesce(worker_id, '') keeps it from choosing the index of leased rows.
+--   The planner never flattens a lateral subquery that locks.
 -- - The UPDATE then finds the row by ctid, which saves a second lookup. A row that changed after the statement began is
 --   skipped, as if it were locked.
--- - LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one array element instead of ten.
---   With ten, the plan would scan a table that is still small,
---   and look so costly that every small batch would be planned again.
 --
 -- No index mentions the state: a waiting delivery has a due time and no worker, and a leased delivery has a worker.
 --
