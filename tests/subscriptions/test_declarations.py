@@ -89,3 +89,9 @@ def test_check_constraints_have_the_declared_choices_and_bounds():
         assert set(choices) == set(OPTIONS_BY_NAME[name].kind.values)
     bounds = map(int, re.findall(r"\d+", checks["max_attempts"]))
     assert NumberType(*bounds, is_whole=True) == OPTIONS_BY_NAME["max_attempts"].kind
+
+
+def test_the_tenants_view_has_every_option():
+    schema = SCHEMA_FILE.read_text(encoding="utf-8")
+    view = re.search(r"(?s)CREATE VIEW \w+\.webhook_subscriptions AS(.*?)FROM", schema)
+    assert OPTIONS_BY_NAME.keys() - set(re.findall(r"\w+", view[1])) == set()
