@@ -35,7 +35,7 @@ from fencepost.models import BulkAction, Replay
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, replays
 
-_KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "state", "from", "to"}
+_KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "type", "state", "from", "to"}
 
 
 def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
@@ -43,8 +43,8 @@ def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
     return ops.bulk.get_merged_action(ctx, kind, parse_path_id(id_, kind.thing))
 
 
-def describe_covered_deliveries(action: BulkAction) -> str:
-    """Describe which deliveries a bulk action covers."""
+def describe_covered_deliveries(action: BulkAction, *, has_kinds: bool = False) -> str:
+    """Describe which deliveries a bulk action covers. A choice of kinds names no outcome."""
     if is_of_unsent(action):
         types, *times = UnsentScope.of(action)
         first, last = map(presentation.format_time_to_second, times)
@@ -71,6 +71,10 @@ def describe_covered_deliveries(action: BulkAction) -> str:
         if until := bulk.read_time_in_stored_filter(action.filter, "to"):
             last = presentation.format_time_to_minute(until)
             period = f"before {last}" if since == ANY_TIME else f"from {first} to {last}"
+        if types := action.filter.get("type"):
+            period += f", of type {' or '.join(types)}"
+        if has_kinds:
+            return f"{period}, for {recipients}"
         outcome = {"unsent": "Not sent", "retrying": "Retrying, failed", "delivered": "Delivered"}
         return f"{outcome.get(kind_of(action), 'Failed')} {period}, for {recipients}"
     return describe_delivery_filter(DeliveryFilter.from_json(dict(action.filter)))
@@ -106,7 +110,7 @@ def render_draft_confirmation(
         url=_bulk_action_url(action),
         is_redraft=replays.is_redraft(action),
         back=_back_link_url(action),
-        scope_in_words=describe_covered_deliveries(action),
+        scope_in_words=describe_covered_deliveries(action, has_kinds=bool(choice.by_kind)),
         faults=faults,
         given=request.form or _initial_form_values(action),
         confirm_from=MIN_COUNT_FOR_TYPED_CONFIRM,

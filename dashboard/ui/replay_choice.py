@@ -148,8 +148,8 @@ def _draft_kinds(scope: DeliveryFilter, draft: Callable[[State, str | None], Rep
     dead = draft(State.DLQ, None)
     if _is_all_of_one_subscription(scope):
         add("unsent", partial(_draft_unsent, scope))
-        if scope.since:
-            add("delivered", partial(_draft_delivered, scope))
+    if scope.since and _is_all_of_one_subscription(replace(scope, type=())):
+        add("delivered", partial(_draft_delivered, scope))
     ticked = [kind for kind in kinds if kind != "delivered"]  # the person ticks that themselves
     ids = {"with": [each.id for each in others]}
     return url_for("replays.show", replay_id=dead.id, choose=ticked, **ids)  # type: ignore[arg-type]
@@ -173,7 +173,5 @@ def _draft_unsent(scope: DeliveryFilter, timeout: str) -> Replay:
 
 
 def _draft_delivered(scope: DeliveryFilter, timeout: str) -> Replay:
-    delivered = DeliveryFilter(
-        sub=scope.sub, state=(State.DELIVERED,), since=scope.since, until=scope.until
-    )
+    delivered = replace(scope, state=(State.DELIVERED,), discarded=None)
     return ops.bulk.draft_replay(ctx, delivered, may_leave_out=True, timeout=timeout)

@@ -108,9 +108,11 @@ def draft() -> BaseResponse:
 def new() -> BaseResponse:
     """Ask for a period, then count what failed in it."""
     list_filter = read_delivery_filter(
-        MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")})
+        MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant", "type")})
     )
-    scope = DeliveryFilter(sub=list_filter.sub[:1], tenant=list_filter.tenant)
+    scope = DeliveryFilter(
+        sub=list_filter.sub[:1], tenant=list_filter.tenant, type=list_filter.type
+    )
     return _ask_period_then_draft_replay(
         # ``until`` limits when a delivery was created, not when it failed, because retries
         # continue after an outage ends.
@@ -348,6 +350,7 @@ def _period_of_draft(replay: Replay, kinds: Sequence[str]) -> dict[str, Any]:
     scope = DeliveryFilter(
         sub=parse_ids("sub", replay.filter.get("sub", ())),
         tenant=() if is_portal_request() else tuple(replay.filter.get("tenant", ())),
+        type=tuple(replay.filter.get("type", ())),
         since=None if since == replay_choice.ANY_TIME else since,
         until=read("to"),
     )

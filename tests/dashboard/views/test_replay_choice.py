@@ -1,6 +1,7 @@
 """The one dialog that replays dead letters, waiting retries and events that were never sent."""
 
 import re
+from html import unescape
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -174,6 +175,29 @@ def test_delivered_events_of_a_period_are_offered_but_never_ticked(
     records.requeue()
     queued = "SELECT array_agg(id ORDER BY id) FROM webhook_deliveries WHERE replay_id IS NOT NULL"
     assert records.value(queued) == sorted(wanted)
+
+
+def test_the_event_logs_replay_keeps_its_type(app, records, sub):
+    for id_ in (*records.deliveries(sub, 2), *records.deliveries(sub, event_type="x.y")):
+        records.send(id_, 200)
+    client = portal_client(app, records)
+    log = client.get(f"/portal/events?sub={sub}&type=x.*&from=-1h").text
+    action = unescape(re.search(r'action="([^"]*/replays/new[^"]*)"', log)[1])
+    url = client.post(action, data={"choose": "dead", "since": "-1h"}).location
+    page = client.get(url).text
+    assert counts(page) == {"dead": "0", "retrying": "0", "delivered": "1"}
+    assert re.search(r'"scope">Since [^<]*, of type x\.\*, for', page)
+    assert re.search(r'action="[^"]*/replays/new\?type=x', page)  # counting again keeps it
+
+
+def test_an_operators_replay_of_delivered_events_keeps_its_tenant(operator, post, records, sub):
+    before_its_tenant, _ = ids = records.deliveries(sub, 2)
+    for id_ in ids:
+        records.send(id_, 200)
+    query = "UPDATE webhook_deliveries SET tenant = NULL WHERE id = %s"
+    records.conn.execute(query, [before_its_tenant])
+    url = post(operator, "/replays/new?tenant=acme", choose="dead", sub=sub, since="-1h").location
+    assert counts(operator.get(url).text)["delivered"] == "1"
 
 
 def test_a_customers_token_replays_delivered_events_only_of_one_endpoint_and_period(
