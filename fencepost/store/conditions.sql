@@ -295,5 +295,6 @@ CASE WHEN n.name <> n.id THEN n.name || ' (' || n.id || ')' ELSE n.id END
 ARRAY(SELECT unnest(n.contacts) UNION SELECT c.value FROM jsonb_each_text(n.portal_contacts) c ORDER BY 1)
 
 -- name: is_mail_set_up
--- Only workers need the mail server's setting. They may all be down for a while.
-EXISTS (SELECT FROM webhook_workers w WHERE w.sends_mail AND w.beat_at > fencepost_now() - interval '1 day')
+-- Only workers need the mail server's setting. The latest ones count, even while they are all down.
+EXISTS (SELECT FROM webhook_workers w
+         WHERE w.sends_mail AND w.beat_at > (SELECT max(beat_at) FROM webhook_workers) - interval '1 minute')

@@ -10,13 +10,14 @@ CREATE INDEX webhook_tenants_name ON webhook_tenants ((lower(name) COLLATE "C"))
 
 CREATE FUNCTION webhook_erase_name() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS $$
+DECLARE
+    suffix text := format(' (%s)', OLD.id);
 BEGIN
-    IF OLD.name IS NOT NULL THEN
-        UPDATE webhook_alerts a SET note = replace(a.note, format('%s (%s)', OLD.name, OLD.id), OLD.id)
-         WHERE strpos(a.note, OLD.name) > 0;
-        DELETE FROM webhook_mail m
-         WHERE m.tenant IS NULL AND m.next_attempt_at IS NULL AND strpos(m.items::text, format(' (%s)', OLD.id)) > 0;
-    END IF;
+    -- They are found by the id, because the name may have changed since.
+    UPDATE webhook_alerts a SET note = 'tenant ' || OLD.id || split_part(a.note, suffix, -1)
+     WHERE a.kind = 'tenant.paused' AND strpos(a.note, suffix) > 0;
+    DELETE FROM webhook_mail m
+     WHERE m.tenant IS NULL AND m.next_attempt_at IS NULL AND strpos(m.items::text, suffix) > 0;
     NEW.name := NULL;
     NEW.is_name_fixed := false;
     NEW.portal_contacts := '{}';

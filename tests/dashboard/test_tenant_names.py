@@ -134,7 +134,7 @@ def test_a_removed_tenants_name_is_nowhere(api, records, by_earlier_release):
     conn.execute(
         "INSERT INTO webhook_alerts (id, subscription_id, kind, value, note, since, seen_at)"
         " VALUES (gen_random_uuid(), gen_random_uuid(),"
-        " 'tenant.paused', 1, 'Acme Tools (17) is paused', now(), now())"
+        " 'tenant.paused', 1, 'tenant Acme Ltd (17) is paused', now(), now())"
     )
     with conn.transaction():
         item = {"title": "Acme Tools (17)/erp fails", "about": "", "text": "", "is_good": False}
@@ -150,3 +150,4 @@ def test_a_removed_tenants_name_is_nowhere(api, records, by_earlier_release):
     for table in ("tenants", "tenant_sessions", "operator_actions", "alerts", "mail"):
         query = f"SELECT count(*) FROM webhook_{table} t WHERE t::text ~ 'Acme'"
         assert records.value(query) == 0, table
+    assert records.value("SELECT note FROM webhook_alerts") == "tenant 17 is paused"

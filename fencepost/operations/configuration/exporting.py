@@ -57,11 +57,13 @@ def export_sections(
 
 
 def describe_left_behind(ctx: OperationContext, tenant: str | None) -> Iterator[str]:
-    """Yield a warning for each hold and each old secret, which no file carries."""
+    """Yield a warning for the holds, old secrets and portal contacts, which no file carries."""
     for hold in list_holds(ctx.conn):
         yield f"the hold of {hold.subject} does not move. Start it on the target too."
     for id_ in snapshot.list_rotating_ids(ctx.conn, tenant):
         yield f"the old secret of subscription {id_} does not move. Its receiver needs the new one."
+    for tenant_id in snapshot.list_tenants_with_portal_contacts(ctx.conn, tenant):
+        yield f"the portal contacts of tenant {tenant_id} do not move. They must tick again."
 
 
 def _export_subscriptions(

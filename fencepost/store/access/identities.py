@@ -508,7 +508,7 @@ def make_portal_link(
     }
     if params["tenant_name"]:
         conn.execute(_SQL.adopt_name_of_link, params)
-    if params["user_email"] and not read_only:
+    if user_email and not read_only:
         conn.execute(_SQL.adopt_address_of_link, params)
     row = conn.execute(_SQL.make_portal_link, params).fetchone()
     if row is None:

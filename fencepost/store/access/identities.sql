@@ -118,8 +118,10 @@ INSERT INTO webhook_tenants AS t (id, name) VALUES (%(tenant)s, %(tenant_name)s)
  WHERE t.name IS DISTINCT FROM excluded.name AND NOT t.is_name_fixed AND t.removed_at IS NULL
 
 -- name: adopt_address_of_link
-UPDATE webhook_tenants SET portal_contacts = portal_contacts || jsonb_build_object(%(user)s::text, %(user_email)s::text)
- WHERE id = %(tenant)s AND portal_contacts ->> %(user)s::text <> %(user_email)s
+-- An address that we cannot write to is NULL, and ends the mail to the former one.
+UPDATE webhook_tenants
+   SET portal_contacts = jsonb_strip_nulls(portal_contacts || jsonb_build_object(%(user)s::text, %(user_email)s::text))
+ WHERE id = %(tenant)s AND portal_contacts ->> %(user)s::text <> coalesce(%(user_email)s, '')
 
 -- name: make_portal_link
 WITH expired AS (

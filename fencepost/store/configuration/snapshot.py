@@ -62,3 +62,9 @@ def read_removed_tenant_ids(conn: Connection[Any]) -> set[str]:
 def list_rotating_ids(conn: Connection[Any], tenant: str | None) -> list[UUID]:
     """Return the ids of the subscriptions, or of one tenant's, with a valid old secret."""
     return [id_ for (id_,) in conn.execute(_SQL.list_rotating_ids, {"tenant": tenant})]
+
+
+def list_tenants_with_portal_contacts(conn: Connection[Any], tenant: str | None) -> list[str]:
+    """Return the ids of the tenants, or of this one, whose people have asked for e-mail."""
+    rows = conn.execute(_SQL.list_tenants_with_portal_contacts, {"tenant": tenant})
+    return [id_ for (id_,) in rows]

@@ -25,3 +25,8 @@ SELECT DISTINCT s.id
   FROM webhook_signing_secrets k JOIN webhook_subscriptions s ON s.id = k.subscription_id
  WHERE k.expires_at > fencepost_now() AND s.removed_at IS NULL AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)
  ORDER BY s.id
+
+-- name: list_tenants_with_portal_contacts
+SELECT id FROM webhook_tenants
+ WHERE portal_contacts <> jsonb_build_object() AND (%(tenant)s::text IS NULL OR id = %(tenant)s)
+ ORDER BY id

@@ -7,6 +7,7 @@ import pytest
 from fencepost.store.configuration import tenants
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.health import mail
+from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, portal_client
 from support.transitions import make_failing
 
@@ -59,6 +60,22 @@ def test_a_tick_lasts_beyond_the_login_and_follows_the_address(api, log_in):
     assert (asked(api), box(moved)) == (["kim@new.test"], {"checked"})
     moved.post("/portal/own-mail")
     assert asked(api) == []
+
+
+def test_a_new_address_that_is_not_valid_ends_the_mail_to_the_former(api, log_in):
+    tick(log_in(KIM))
+    log_in("", "kim")
+    assert asked(api) == [KIM]
+    log_in("kim at acme", "kim")
+    assert asked(api) == []
+
+
+def test_only_the_latest_workers_say_whether_mail_is_set_up(log_in, records):
+    kim = log_in(KIM)
+    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '5 minutes'")
+    assert box(kim) == set()
+    records.beat("without-mail")
+    assert box(kim) is None
 
 
 def test_there_is_no_tick_without_an_address_or_a_mail_server(api, log_in, records):
@@ -129,3 +146,10 @@ def test_operators_remove_an_address_and_a_removal_erases_all(api, admin, post, 
     api.call("DELETE", "/tenants/acme", status=202)
     assert asked(api) == []
     assert not records.value("SELECT count(*) FROM webhook_operator_actions a WHERE a::text ~ '@'")
+
+
+def test_a_move_to_another_installation_warns_that_they_stay_behind(log_in, environ, db_url):
+    tick(log_in(KIM))
+    fencepost = Commands(environ, db_url)
+    exported = fencepost.run("export", "--seal-for", fencepost.run("keys", "public").stdout)
+    assert "portal contacts of tenant acme do not move" in exported.stderr
