@@ -37,11 +37,9 @@ from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 ViewFunction = Callable[..., Any]
 
 _JSON_MEDIA_TYPE: Final = "application/json"
-_CREDENTIAL_CREATION_HINT: Final = " Create a token with `fencepost token add`."
-_API_DESCRIPTION: Final = f"""\
+_API_DESCRIPTION: Final = """\
 All routes except `/healthz`, `/readyz`, `/statusz`, public keys and this document require
-`Authorization: Bearer <token>`.{_CREDENTIAL_CREATION_HINT} \
-A token's role determines what it can do.
+`Authorization: Bearer <token>`. A token's role determines what it can do.
 
 **Errors** are RFC 9457 problem documents with a stable `code` and a human-readable `detail`.
 After a 429 or 503 nothing was changed, and `Retry-After` has the number of seconds to wait.
@@ -296,7 +294,6 @@ def read_document() -> Response:
     # A custom header prefix means that the installation has its own brand. Its customers read this
     # document, so omit Fencepost's name and the details for operators.
     if process_services().settings.conventions.has_custom_header_prefix:
-        without_hint = _API_DESCRIPTION.replace(_CREDENTIAL_CREATION_HINT, "")
-        introduction = without_hint.partition("\n**In a fleet")[0]
+        introduction = _API_DESCRIPTION.partition("\n**In a fleet")[0]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
     return jsonify(document)
