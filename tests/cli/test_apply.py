@@ -131,6 +131,7 @@ def listing(*items, section="subscriptions"):
     return f"{section}:\n" + "".join(f"  - {{url: '{URL}', {item}}}\n" for item in items)
 
 
+@pytest.mark.complete
 def test_every_field_is_applied_and_a_second_run_writes_nothing(
     apply, fencepost, db, endpoint_keyring
 ):

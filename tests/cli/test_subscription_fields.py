@@ -57,6 +57,7 @@ def differing(one, other):
     return {name for name in WRITABLE_FIELDS if one[name] != other[name]}
 
 
+@pytest.mark.complete
 def test_every_field_can_be_added_edited_and_cleared(fencepost, flags):
     plain = fencepost.json("subscription", "add", "plain", URL)
     full = fencepost.json("subscription", "add", "full", f"{URL}/2", "--tenant", "acme", *flags)
