@@ -114,7 +114,7 @@ class PortalTerms(PortalUser, total=False):
         str | None,
         Meta(
             description="their address, for which you vouch, so that they can ask for e-mail;"
-            " needs `user`; ignored if it is not valid"
+            " needs `user`; one that is not valid ends their e-mail"
         ),
     ]
     tenant_name: Annotated[

@@ -104,14 +104,15 @@ BEGIN
     IF NOT FOUND THEN
         RETURN false;
     END IF;
-    -- People who share an address share its tick.
-    SELECT coalesce(jsonb_object_agg(c.key, c.value), '{}') INTO wanted FROM jsonb_each_text(person.portal_contacts) c
-     WHERE c.key <> person.host_user AND c.value <> person.host_user_email;
     IF is_wanted THEN
-        IF (SELECT count(*) FROM jsonb_object_keys(wanted)) >= most THEN
+        wanted := person.portal_contacts || jsonb_build_object(person.host_user, person.host_user_email);
+        IF (SELECT count(*) FROM jsonb_object_keys(wanted)) > most THEN
             RETURN false;
         END IF;
-        wanted := wanted || jsonb_build_object(person.host_user, person.host_user_email);
+    ELSE
+        -- The mail to this address stops, also if somebody who shares it has ticked too.
+        SELECT coalesce(jsonb_object_agg(c.key, c.value), '{}') INTO wanted FROM jsonb_each_text(person.portal_contacts) c
+         WHERE c.key <> person.host_user AND c.value <> person.host_user_email;
     END IF;
     UPDATE webhook_tenants t SET portal_contacts = wanted WHERE t.id = person.id;
     RETURN true;

@@ -178,6 +178,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "webhook_publish_test",
         "webhook_erase_removed",
         "webhook_publish_calls",
+        "webhook_set_portal_contact",  # as a member of the tenants' role
         "webhook_read_environment",
         "webhook_listen",
         "webhook_mark_copies",

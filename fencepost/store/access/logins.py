@@ -74,7 +74,7 @@ class PortalGuest:
     return_url: str | None = None
     link_hash: bytes | None = field(default=None, repr=False)
     user_email: str | None = field(default=None, repr=False)
-    # Whether that address gets the tenant's mail. None without an address or a mail server.
+    # Whether they have asked for the tenant's mail. None without an address or a mail server.
     mail: Literal["on", "off", "contact"] | None = None
 
     @property

@@ -143,7 +143,7 @@ DELETE FROM webhook_login_links l USING t WHERE l.expires_at <= t.now
 id, tenant, role, host_user AS user, host_user_name AS user_name, tenant_name, return_url, link_hash,
 host_user_email AS user_email,
 (SELECT CASE WHEN host_user_email = ANY (n.contacts) THEN 'contact'
-             WHEN host_user_email = ANY ({mail_recipients}) THEN 'on' ELSE 'off' END
+             WHEN host_user_email = n.portal_contacts ->> host_user THEN 'on' ELSE 'off' END
    FROM webhook_tenants n
   WHERE n.id = tenant AND host_user_email IS NOT NULL
     AND {is_mail_set_up}) AS mail

@@ -70,6 +70,16 @@ def test_a_new_address_that_is_not_valid_ends_the_mail_to_the_former(api, log_in
     assert asked(api) == []
 
 
+def test_people_who_share_an_address_each_have_a_tick(api, log_in):
+    tick(log_in(KIM))
+    lee = log_in(KIM, "lee")
+    assert (box(lee), tick(lee)) == (set(), 303)
+    log_in(LEE, "lee")
+    assert asked(api) == [KIM, LEE]
+    log_in(KIM, "lee").post("/portal/own-mail")
+    assert asked(api) == []
+
+
 def test_only_the_latest_workers_say_whether_mail_is_set_up(log_in, records):
     kim = log_in(KIM)
     records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '5 minutes'")
