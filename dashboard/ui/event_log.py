@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from flask import g, request, url_for
@@ -49,6 +49,12 @@ class EventLogRow:
     delivery: Delivery | None = None
 
 
+class _LogPage(NamedTuple):
+    lines: list[EventLogRow]
+    next: KeysetPosition | None
+    unsent_since: datetime | None = None  # where the search for unsent events stopped early
+
+
 def load_log_template_context(log: LogFilter, *, is_short: bool = False) -> dict[str, Any]:
     """Load the template context of a log.
 
@@ -62,7 +68,7 @@ def load_log_template_context(log: LogFilter, *, is_short: bool = False) -> dict
     until = _page_loaded_at()
     meant = replace(log, scope=understand(log.scope).scope)
     limit = LOG_PREVIEW_ROWS if is_short else ROWS_PER_PAGE
-    lines, next_position = _read_page_of_lines(meant, limit, after, until)
+    lines, next_position, unsent_since = _read_page_of_lines(meant, limit, after, until)
     loaded_at = presentation.format_rfc3339(until or g.now) if lines else None
     next_cursor = cursors.encode(next_position, scope=cursor_scope)
     ids = {log.passed_by, *(line.subscription_id for line in lines)}
@@ -70,6 +76,7 @@ def load_log_template_context(log: LogFilter, *, is_short: bool = False) -> dict
         "log_filter": log,
         "log_params": params,
         "lines": lines,
+        "unsent_since": unsent_since,
         "names": subscription_names_by_id({id_ for id_ in ids if id_}),
         "has_news": until is not None and not after and _has_lines_since(until, meant),
         "has_failed": any(line.look.tone == "bad" for line in lines),
@@ -92,33 +99,33 @@ def _page_loaded_at() -> datetime | None:
 
 
 def _has_lines_since(since: datetime, log: LogFilter) -> bool:
-    newest, _ = _read_page_of_lines(log, 1, None, None)
-    return any(line.at >= since for line in newest)
+    newest = _read_page_of_lines(log, 1, None, None)
+    return any(line.at >= since for line in newest.lines)
 
 
 def _read_page_of_lines(
     log: LogFilter, limit: int, after: KeysetPosition | None, until: datetime | None
-) -> tuple[list[EventLogRow], KeysetPosition | None]:
+) -> _LogPage:
     scope = log.with_tab.with_absolute_times(g.now)
     scope = replace(scope, until=earliest_time([cast("datetime | None", scope.until), until]))
     if can_list_events(scope) and not scope.as_sent and (log.passed_by or not scope.sub):
         events = replace(filter_events(scope), has_no_delivery=False, passed_by=log.passed_by)
         page = ops.event_log.list_event_page(ctx, events, limit=limit, after=after)
         if log.passed_by:
-            return [_passed_by_line(each, log.passed_by) for each in page.rows], page.next
+            return _LogPage([_passed_by_line(each, log.passed_by) for each in page.rows], page.next)
         if page.rows or not scope.q:  # or else the text may be a delivery's id
-            return log_lines_for_events(page.rows), page.next
+            return _LogPage(log_lines_for_events(page.rows), page.next)
     return _read_page_of_deliveries(scope, limit, after)
 
 
 def _read_page_of_deliveries(
     scope: DeliveryFilter, limit: int, after: KeysetPosition | None
-) -> tuple[list[EventLogRow], KeysetPosition | None]:
+) -> _LogPage:
     """One endpoint's page also has the events that its filter left out, or that passed it by."""
     fetch = partial(ops.deliveries.list_delivery_page, ctx, limit=limit, after=after)
     found, _ = fetch_or_look_up(scope, fetch, limit, is_backwards=False)
     events = filter_events(scope) if scope.sub and can_list_events(scope) else None
-    page, _ = add_unsent_events(
+    page, unsent_since = add_unsent_events(
         found, scope, events, limit, after=after, before=None, is_from_end=False
     )
     by_id = _log_rows_by_delivery_id(found.rows, is_by_entry=scope.is_sorted_by_dlq_time)
@@ -129,7 +136,7 @@ def _read_page_of_deliveries(
             continue
         line = partial(EventLogRow, row.id, row.event.event_type, row.label, row.event.created_at)
         lines += [line(row.look, why, sub) for sub, why in row.misses if sub]
-    return lines, page.next
+    return _LogPage(lines, page.next, unsent_since)
 
 
 def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[EventLogRow]:

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 
+from fencepost.dashboard.ui import unsent
 from fencepost.publish import publish
 from fencepost.store.history import events
 from fencepost.store.sending import fanout
@@ -217,3 +218,22 @@ def test_the_log_filters_by_endpoint_type_and_period(app, records, send):
     assert orders("/events?to=-1h") == orders(f"/events?sub={billing}&to=-1h") == []
     answer = portal.get(f"/portal/events?sub={foreign}")
     assert (lines(answer), "Other" in answer.text) == ([], False)
+
+
+def test_an_endpoints_log_says_how_far_it_has_looked(app, records, send, monkeypatch):
+    monkeypatch.setattr(unsent, "SCAN_LIMIT_AMONG_DELIVERIES", 3)
+    billing = records.subscription("Billing", tenant="acme", event_types=["invoice.*"]).id
+    records.subscription("Shop", tenant="acme", event_types=["order.*"])
+    records.conn.execute(
+        "INSERT INTO webhook_filtered (event_id, subscription_id, condition) VALUES (%s, %s, %s)",
+        (send("order.created", "small"), billing, options.CONDITION),
+    )
+    for _ in range(4):
+        factories.pass_time(records.conn, 1)
+        send("order.created")
+    portal = portal_client(app, records)
+    page = portal.get(f"/portal/events?sub={billing}")
+    assert (lines(page), "No events yet" in page.text) == ([], False)
+    further = re.search(r'href="([^"]*)">Search before that', page.text)[1]
+    (line,) = lines(portal.get(html.unescape(further)))
+    assert "Filtered out" in line
