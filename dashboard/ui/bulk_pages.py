@@ -71,8 +71,8 @@ def describe_covered_deliveries(action: BulkAction, *, has_kinds: bool = False) 
         if until := bulk.read_time_in_stored_filter(action.filter, "to"):
             last = presentation.format_time_to_minute(until)
             period = f"before {last}" if since == ANY_TIME else f"from {first} to {last}"
-        if types := action.filter.get("type"):
-            period += f", of type {' or '.join(types)}"
+        if "type" in action.filter:
+            period += f", of type {' or '.join(action.filter['type'])}"
         if has_kinds:
             return f"{period}, for {recipients}"
         outcome = {"unsent": "Not sent", "retrying": "Retrying, failed", "delivered": "Delivered"}

@@ -188,6 +188,8 @@ def test_the_event_logs_replay_keeps_its_type(app, records, sub):
     assert counts(page) == {"dead": "0", "retrying": "0", "delivered": "1"}
     assert re.search(r'"scope">Since [^<]*, of type x\.\*, for', page)
     assert re.search(r'action="[^"]*/replays/new\?type=x', page)  # counting again keeps it
+    any_time = client.get(client.post(action, data={"choose": "dead"}).location).text
+    assert re.search(r'href="[^"]*type=x[^"]*">Choose a period for them', any_time)
 
 
 def test_an_operators_replay_of_delivered_events_keeps_its_tenant(operator, post, records, sub):
