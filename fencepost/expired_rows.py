@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, cast
 
 log = logging.getLogger(__name__)
@@ -30,13 +30,17 @@ def load_expired_columns(row: Any, fields: set[str]) -> None:  # noqa: ANN401
     if not _expired(state) & fields:
         return
     is_whole_row = state.expired
+    wanted = fields if is_whole_row else _changed_by_flush(state, fields)
     # Receivers rely on every column of a row that a synchronous session has committed.
-    takes_all = is_whole_row and not state.async_session
-    wanted = fields if takes_all else fields - _left_out_by_query(state)
-    with suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):
-        for _ in range(2):  # loading flushes, which can expire more
-            if (names := _expired(state) & wanted) and _can_load(state):
-                state.session.refresh(row, names)
+    if state.async_session or not is_whole_row:
+        wanted = wanted - _left_out_by_query(state)
+    if _can_load(state):
+        # A flush could fail on an object that the application has yet to complete.
+        flushing = nullcontext() if is_whole_row else state.session.no_autoflush
+        with flushing, suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):
+            for _ in range(2):  # loading flushes, which can expire more
+                if names := _expired(state) & wanted:
+                    state.session.refresh(row, names)
     if is_whole_row and _expired(state) & wanted:
         raise ValueError(
             f"a {type(row).__name__} has expired columns that cannot be loaded here,"
@@ -52,6 +56,21 @@ def load_expired_columns(row: Any, fields: set[str]) -> None:  # noqa: ANN401
 def _expired(state: Any) -> set[str]:  # noqa: ANN401
     """A column that has been set again is still listed, and a refresh would undo that change."""
     return set(state.expired_attributes - state.dict.keys())
+
+
+def _changed_by_flush(state: Any, fields: set[str]) -> set[str]:  # noqa: ANN401
+    """Return the fields that a flush may have set. Those that a query lacked are expired too."""
+    session = state.session
+    transaction = session and (session.get_nested_transaction() or session.get_transaction())
+    while transaction:
+        if any(state in getattr(transaction, flushed, ()) for flushed in ("_new", "_dirty")):
+            return fields
+        transaction = transaction.parent
+    return fields & {
+        name
+        for name, column in state.mapper.columns.items()
+        if getattr(column, "onupdate", None) or getattr(column, "server_onupdate", None)
+    }
 
 
 def _can_load(state: Any) -> bool:  # noqa: ANN401

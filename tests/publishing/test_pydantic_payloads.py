@@ -235,6 +235,27 @@ def test_columns_that_a_flush_has_expired_are_sent(session, options, expected):
     assert sent(Plain(order)) == {"data": expected}
 
 
+def test_row_of_a_statement_with_some_columns_is_sent_with_those(session):
+    session.add(Order())
+    session.commit()
+    session.expunge_all()
+    statement = sqlmodel.text('SELECT id, total, version FROM "order"')
+    order = session.scalars(sqlmodel.select(Order).from_statement(statement)).one()
+    assert sent(order) == {"id": 1, "total": 1, "version": 1}
+
+
+@pytest.mark.parametrize("flush", ["flush", "begin_nested", "commit"])
+def test_loading_what_a_flush_has_expired_flushes_nothing(session, flush):
+    session.expire_on_commit = False
+    session.add(order := Order())
+    session.commit()
+    order.total = 2 if flush == "commit" else Order.total + 1
+    getattr(session, flush)()
+    session.add(incomplete := Bill())
+    assert sent(order) == {"id": 1, "total": 2, "note": "private", "version": 7}
+    assert incomplete in session.new
+
+
 @pytest.mark.parametrize("expire", ["flush", "commit"])
 def test_change_to_an_expired_column_is_sent_and_kept(session, expire):
     session.add(order := Order(total=sqlmodel.literal(1) + 1))
