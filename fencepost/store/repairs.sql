@@ -23,7 +23,8 @@ SELECT format('ALTER TABLE %s ENABLE %s TRIGGER %I', c.oid::regclass, m.mode, t.
   JOIN pg_class c ON c.oid = t.tgrelid AND {is_our_relation(c)} AND pg_table_is_visible(c.oid)
  CROSS JOIN LATERAL (
        SELECT CASE WHEN c.relname ^@ 'webhook_deliver' THEN 'ALWAYS'
-                   WHEN t.tgname IN ('webhook_durable', 'webhook_event_types_private', 'webhook_tenants_forget_answers')
+                   WHEN t.tgname IN ('webhook_durable', 'webhook_event_types_private', 'webhook_tenants_forget_answers',
+                                     'webhook_tenants_name')
                    THEN 'ALWAYS'
                    WHEN t.tgname = 'webhook_sequence' THEN 'REPLICA' END AS mode) m
  WHERE t.tgname ^@ 'webhook_' AND t.tgenabled::text <> left(m.mode, 1)
