@@ -672,7 +672,9 @@ def _in_api(url):
     query.pop("picked", None)
     if query.pop("unsent", None):
         things, query["passed_by"] = "events", query.pop("sub")
-    if query.pop("status", None) == "failed":
+    if things == "events" and "passed_by" not in query:  # the portal's log
+        things = "deliveries"
+    if query.pop("show", None) == "failed":
         query |= {"state": "dlq", "discarded": "0"}
     return f"/{things}?{urlencode(query)}"
 

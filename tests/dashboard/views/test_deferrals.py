@@ -84,7 +84,7 @@ def read(request, shop, make_app, endpoint_keyring):
             client.set_cookie("fencepost_session", records.user("ann", "operator"))
 
     def get(path):
-        response = client.get(request.param + path)
+        response = client.get(request.param + path, follow_redirects=True)
         assert response.status_code == 200
         if request.param:
             assert_nothing_internal(response.text, "INSIDE")
