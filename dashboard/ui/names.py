@@ -19,7 +19,7 @@ from fencepost.dashboard.db.models import Subscription, Tenant, db, equals_any_i
 from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
 from fencepost.health.diagnosis import qualified_subscription_name
-from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.text import tenant_label
 
 # A form's dropdown lists at most this many subscriptions. To choose another, the user opens the

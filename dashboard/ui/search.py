@@ -22,11 +22,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import check_event_type_globs
 from fencepost.ids import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import list_ids_by_name
-from fencepost.store.configuration.tenants import (
-    find_tenants_named,
-    is_known_tenant,
-    search_tenants,
-)
+from fencepost.store.configuration.tenant_names import find_tenants_named
+from fencepost.store.configuration.tenants import is_known_tenant, search_tenants
 from fencepost.store.configuration.typos import list_known_types
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,

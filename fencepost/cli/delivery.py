@@ -35,7 +35,7 @@ from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
-from fencepost.store.configuration.tenants import read_tenant_name, read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_name, read_tenant_names
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,
     SearchHit,

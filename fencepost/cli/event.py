@@ -26,7 +26,7 @@ from fencepost.errors import (
 )
 from fencepost.models import source_name_from_event_host
 from fencepost.shapes.convert import event_json
-from fencepost.store.configuration.tenants import read_tenant_name
+from fencepost.store.configuration.tenant_names import read_tenant_name
 from fencepost.store.history.deliveries import list_event_deliveries
 from fencepost.store.history.events import (
     get_event,

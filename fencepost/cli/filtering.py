@@ -29,7 +29,7 @@ from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
 )
-from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.store.rows import read_database_time
 from fencepost.text import capitalize_first
 

@@ -31,7 +31,7 @@ from fencepost.shapes.convert import (
 )
 from fencepost.store.access.identities import get_user_by_name, list_tokens, list_users
 from fencepost.store.access.logins import list_sessions
-from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.text import format_count_with_noun
 
 _USERNAME_ARGUMENT = click.argument("name")

@@ -38,7 +38,7 @@ from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
 )
-from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.store.health.incidents import IncidentFilter
 
 _INCIDENT_ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)

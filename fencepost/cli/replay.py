@@ -16,7 +16,7 @@ from fencepost.cli.terminal import (
     print_to_stderr,
 )
 from fencepost.models import Replay
-from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.store.sending import bulk
 
 

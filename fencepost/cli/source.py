@@ -33,7 +33,7 @@ from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, S
 from fencepost.settings import values
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import convert
-from fencepost.store.configuration.tenants import read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.rows import read_database_time

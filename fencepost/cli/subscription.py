@@ -53,7 +53,7 @@ from fencepost.store.configuration.secrets import (
     unseal_urls,
 )
 from fencepost.store.configuration.snapshot import read_all_subscriptions
-from fencepost.store.configuration.tenants import read_tenant_name, read_tenant_names
+from fencepost.store.configuration.tenant_names import read_tenant_name, read_tenant_names
 from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT

@@ -31,7 +31,8 @@ from fencepost.operations.audit import list_audit_entries
 from fencepost.operations.context import OperationContext
 from fencepost.operations.mail import list_mail_about_incident
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.configuration.tenants import is_tenant_paused, read_tenant_name
+from fencepost.store.configuration.tenant_names import read_tenant_name
+from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter

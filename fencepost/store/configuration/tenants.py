@@ -6,7 +6,7 @@ NotFoundError. Every change needs a transaction and writes to the audit log in i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -39,7 +39,7 @@ from fencepost.store.history.audit import (
 from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import refusals
-from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
+from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.subscriptions.spec import parse_tenant_limits
@@ -75,22 +75,6 @@ def _check_tenant_name(name: object) -> str | None:
     if name in (None, ""):
         return None
     return check_single_line_text(name, field="name", max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH)
-
-
-def read_tenant_names(conn: Connection[Any], ids: Iterable[str | None]) -> dict[str, str]:
-    """Return the names of those of these tenants that have one."""
-    wanted = list({id_ for id_ in ids if id_})
-    return dict(conn.execute(_SQL.read_tenant_names, {"ids": wanted}).fetchall()) if wanted else {}
-
-
-def read_tenant_name(conn: Connection[Any], id_: str | None) -> str | None:
-    """Return a tenant's name, if there is a tenant and it has one."""
-    return read_tenant_names(conn, [id_]).get(id_ or "")
-
-
-def find_tenants_named(conn: Connection[Any], name: str, *, limit: int) -> list[str]:
-    """Return the ids of the tenants that have this name, in any case."""
-    return fetch_column(conn, _SQL.find_tenants_named, {"name": name, "limit": limit})
 
 
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:

@@ -6,12 +6,6 @@ coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node,
 coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features,
 t.name, ARRAY(SELECT DISTINCT c.value FROM jsonb_each_text(t.portal_contacts) c ORDER BY 1) AS portal_contacts
 
--- name: read_tenant_names
-SELECT id, name FROM webhook_tenants WHERE id = ANY (%(ids)s) AND name IS NOT NULL
-
--- name: find_tenants_named
-SELECT id FROM webhook_tenants WHERE lower(name) COLLATE "C" = lower(%(name)s) AND name IS NOT NULL ORDER BY id LIMIT %(limit)s
-
 -- name: get_tenant
 SELECT {tenant_columns}
   FROM (SELECT %(id)s::text AS id) i
