@@ -45,3 +45,11 @@ def test_two_values_of_an_option_make_different_tabs(app, records, viewer):
         if not any(is_shown(option, beside) for beside in BESIDE)
     ]
     assert hidden == []
+
+
+def test_it_shows_how_a_token_is_requested(app, records, viewer):
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    oauth2 = {"token_url": "https://a.example/token", "client_id": "me", "client_secret": "hush"}
+    sub = api.subscribe(oauth2=oauth2 | {"client_auth": "body", "parameters": {"realm": "zebra"}})
+    page = viewer.get(f"/subscriptions/{sub['id']}?tab=settings").text
+    assert ("zebra" in page, "in the body)" in page, "hush" in page) == (True, True, False)
