@@ -8,6 +8,7 @@ from uuid import UUID
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from psycopg import sql
 
 from fencepost.deliveries.filters import (
     DELIVERY_FILTER_PARAM_NAMES,
@@ -61,10 +62,13 @@ def test_no_parameter_means_everything() -> None:
 
 
 @pytest.mark.complete
-@pytest.mark.parametrize("name", DELIVERY_FILTER_PARAM_NAMES)
-def test_every_parameter_has_a_condition(name):
-    scope = DeliveryFilter.from_params({name: EVERY_PARAMETER[name]}).with_absolute_times(NOW)
-    assert filter_to_sql(scope)[0] != filter_to_sql(DeliveryFilter())[0]
+def test_every_parameter_has_a_condition_that_runs(conn):
+    everything, _ = filter_to_sql(DeliveryFilter())
+    for name in DELIVERY_FILTER_PARAM_NAMES:
+        scope = DeliveryFilter.from_params({name: EVERY_PARAMETER[name]}).with_absolute_times(NOW)
+        condition, params = filter_to_sql(scope)
+        assert condition != everything, name
+        conn.execute(sql.SQL("SELECT FROM webhook_deliveries d WHERE {}").format(condition), params)
 
 
 @pytest.mark.complete
