@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -108,7 +109,8 @@ def choose(page, name, value):
     if (search := menu.get_by_role("searchbox")).count():
         with page.expect_response(lambda answer: quote_plus(value) in answer.url):
             search.fill(value)
-    menu.get_by_role("radio", name=value, exact=True).click()
+    alone_or_after_a_name = re.compile(rf"^(.* \()?{re.escape(value)}\)?$")
+    menu.get_by_role("radio", name=alone_or_after_a_name).click()
 
 
 def log_out(frame) -> None:
