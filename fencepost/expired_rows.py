@@ -22,7 +22,7 @@ async def encode_where_rows_load(encode: Callable[[], bytes]) -> bytes:
 
 
 def load_expired_columns(row: Any, fields: set[str]) -> None:  # noqa: ANN401
-    """Load the expired fields that the row's query has not left out, and warn of the others.
+    """Load the fields that a commit or a flush has expired, and warn of other expired ones.
 
     Raises ValueError if the whole row has expired and cannot be loaded.
     """
@@ -30,10 +30,9 @@ def load_expired_columns(row: Any, fields: set[str]) -> None:  # noqa: ANN401
     if not _expired(state) & fields:
         return
     is_whole_row = state.expired
-    wanted = fields if is_whole_row else _changed_by_flush(state, fields)
-    # Receivers rely on every column of a row that a synchronous session has committed.
-    if state.async_session or not is_whole_row:
-        wanted = wanted - _left_out_by_query(state)
+    wanted = fields  # receivers rely on every column of a row that was committed
+    if not is_whole_row:
+        wanted = fields - _deferred_columns(state) if _was_flushed(state) else set()
     if _can_load(state):
         # A flush could fail on an object that the application has yet to complete.
         flushing = nullcontext() if is_whole_row else state.session.no_autoflush
@@ -58,19 +57,15 @@ def _expired(state: Any) -> set[str]:  # noqa: ANN401
     return set(state.expired_attributes - state.dict.keys())
 
 
-def _changed_by_flush(state: Any, fields: set[str]) -> set[str]:  # noqa: ANN401
-    """Return the fields that a flush may have set. Those that a query lacked are expired too."""
+def _was_flushed(state: Any) -> bool:  # noqa: ANN401
+    """Return whether this transaction wrote the row. Columns that a query lacked expire too."""
     session = state.session
     transaction = session and (session.get_nested_transaction() or session.get_transaction())
     while transaction:
         if any(state in getattr(transaction, flushed, ()) for flushed in ("_new", "_dirty")):
-            return fields
+            return True
         transaction = transaction.parent
-    return fields & {
-        name
-        for name, column in state.mapper.columns.items()
-        if getattr(column, "onupdate", None) or getattr(column, "server_onupdate", None)
-    }
+    return False
 
 
 def _can_load(state: Any) -> bool:  # noqa: ANN401
@@ -79,8 +74,8 @@ def _can_load(state: Any) -> bool:  # noqa: ANN401
     return bool(state.persistent and is_awaited)
 
 
-def _left_out_by_query(state: Any) -> set[str]:  # noqa: ANN401
-    """Return the columns that ``defer`` or ``load_only`` left out.
+def _deferred_columns(state: Any) -> set[str]:  # noqa: ANN401
+    """Return the columns that the model defers, or that ``defer`` or ``load_only`` left out.
 
     ``callables`` has them until they expire, and ``load_options`` only of the row's first query.
     """
@@ -95,4 +90,6 @@ def _left_out_by_query(state: Any) -> set[str]:  # noqa: ANN401
                 is_deferred[getattr(column, "key", "*")] = strategy["deferred"]
     by_default = is_deferred.get("*", False)
     columns = (name for name, it in state.mapper.columns.items() if not it.primary_key)
-    return {*state.callables, *(name for name in columns if is_deferred.get(name, by_default))}
+    by_query = (name for name in columns if is_deferred.get(name, by_default))
+    by_model = (each.key for each in state.mapper.column_attrs if each.deferred)
+    return {*state.callables, *by_query, *by_model}

@@ -13,7 +13,7 @@ import sqlmodel
 from django.utils.functional import lazystr
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import aliased, defer, load_only
+from sqlalchemy.orm import aliased, defer, deferred, load_only
 from typing_extensions import TypedDict
 
 from fencepost import InvalidInputError, apublish
@@ -146,6 +146,17 @@ class Order(sqlmodel.SQLModel, table=True):
     version: int = sqlmodel.Field(default=1, sa_column_kwargs={"onupdate": sqlmodel.text("7")})
 
 
+_HASH = sqlmodel.Column("hash", sqlmodel.Text)
+
+
+class Account(sqlmodel.SQLModel, table=True):
+    __mapper_args__ = {"properties": {"hash": deferred(_HASH)}}
+
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    plan: str = "free"
+    hash: str = sqlmodel.Field(default="private", sa_column=_HASH)
+
+
 @pytest.fixture
 def session():
     engine = sqlmodel.create_engine("sqlite://")
@@ -244,16 +255,36 @@ def test_row_of_a_statement_with_some_columns_is_sent_with_those(session):
     assert sent(order) == {"id": 1, "total": 1, "version": 1}
 
 
-@pytest.mark.parametrize("flush", ["flush", "begin_nested", "commit"])
+@pytest.mark.parametrize("flush", ["flush", "begin_nested"])
 def test_loading_what_a_flush_has_expired_flushes_nothing(session, flush):
-    session.expire_on_commit = False
     session.add(order := Order())
-    session.commit()
-    order.total = 2 if flush == "commit" else Order.total + 1
+    session.flush()
+    order.total = Order.total + 1
     getattr(session, flush)()
     session.add(incomplete := Bill())
     assert sent(order) == {"id": 1, "total": 2, "note": "private", "version": 7}
     assert incomplete in session.new
+
+
+def test_column_that_the_model_defers_stays_out_of_a_flushed_row(session):
+    Account.__table__.create(session.connection())
+    session.add(account := Account())
+    session.commit()
+    session.refresh(account)
+    account.plan = "pro"
+    session.flush()
+    assert sent(account) == {"id": 1, "plan": "pro"}
+
+
+def test_row_of_an_ended_transaction_begins_no_other(session, caplog):
+    session.expire_on_commit = False
+    session.add(order := Order())
+    session.flush()
+    order.total = 2
+    session.commit()
+    assert sent(order) == {"id": 1, "total": 2, "note": "private"}
+    assert not session.in_transaction()
+    assert "published without version" in caplog.text
 
 
 @pytest.mark.parametrize("expire", ["flush", "commit"])
@@ -338,7 +369,8 @@ def test_rows_of_an_asynchronous_session_are_loaded(
     body = keyring.unseal_payload(
         sealed, event_id=id_, content_type=JSON_CONTENT_TYPE, event_type="order.changed"
     )
-    assert json.loads(body) == {"id": 1, "total": 2, "version": 7}
+    also_deferred = {"note": "private"} if expire == "commit" else {}
+    assert json.loads(body) == {"id": 1, "total": 2, "version": 7} | also_deferred
 
 
 def test_pydantic_dataclass_may_hold_a_msgspec_struct():
