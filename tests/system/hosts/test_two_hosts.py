@@ -80,9 +80,11 @@ class TwoHosts:
         )
 
     def is_done(self) -> bool:
-        return self.rows(
-            "SELECT count(*) FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
-        ) == [(0,)] and not self.rows("SELECT FROM webhook_outbox")
+        """Read both tables in one snapshot, because the fan-out moves rows between them."""
+        return not self.rows(
+            "SELECT FROM webhook_outbox"
+            " UNION ALL SELECT FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
+        )
 
 
 @pytest.fixture
