@@ -104,8 +104,8 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 due AS MATERIALIZED (
     SELECT s.tenant, s.has_contacts, tstzrange(oldest.dead_at, (SELECT now FROM t) - %(tell_after)s) AS period
-      FROM (SELECT id AS tenant, created_at, cardinality(contacts) > 0 OR portal_contacts <> jsonb_build_object() AS has_contacts
-              FROM webhook_tenants) s
+      FROM (SELECT id AS tenant, created_at, cardinality({mail_recipients}) > 0 AS has_contacts
+              FROM webhook_tenants n) s
       LEFT JOIN webhook_dead_letter_mail m USING (tenant)
      CROSS JOIN LATERAL (
            SELECT d.dead_at FROM webhook_deliveries d
