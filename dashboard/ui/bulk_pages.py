@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from flask import Response, request, url_for
@@ -26,6 +27,7 @@ from fencepost.dashboard.ui.replay_choice import (
     BulkActionT,
     DraftChoice,
     kind_of,
+    period_form_url,
     read_choice,
 )
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
@@ -110,6 +112,7 @@ def render_draft_confirmation(
         url=_bulk_action_url(action),
         is_redraft=replays.is_redraft(action),
         back=_back_link_url(action),
+        period_form_url=partial(period_form_url, action),
         scope_in_words=describe_covered_deliveries(action, has_kinds=bool(choice.by_kind)),
         faults=faults,
         given=request.form or _initial_form_values(action),

@@ -14,6 +14,7 @@ from flask import g, request, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import StatementTimeoutError
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.deliveries.states import State
 from fencepost.models import BulkAction, Replay
@@ -87,6 +88,18 @@ def kind_of(replay: BulkAction) -> str:
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return "unsent"
     return _KIND_BY_STATE.get(" ".join(replay.filter.get("state", ())), "dead")
+
+
+def period_form_url(draft: BulkAction, choose: str | None = None) -> str:
+    """Return the address of the form that counts a period, as narrow as the draft if it can be."""
+    subs = draft.filter.get("sub", ())
+    return url_for(
+        "replays.new",
+        sub=subs if len(subs) == 1 else None,
+        tenant=None if is_portal_request() else draft.filter.get("tenant"),
+        type=None if choose == "unsent" else draft.filter.get("type"),
+        choose=choose,
+    )
 
 
 def _read_kinds() -> list[str]:

@@ -6,7 +6,9 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from fencepost import operations as ops
 from fencepost.dashboard.db.database import StatementTimeoutError
+from fencepost.deliveries.states import State
 from fencepost.store.sending import backfills
 from support import factories
 from support.dashboard import Api, assert_nothing_internal, portal_client
@@ -106,6 +108,20 @@ def test_a_count_that_takes_too_long_does_not_hold_up_the_others(operator, post,
     page = operator.get(post(operator, "/replays/new", sub=sub, choose="dead").location).text
     assert counts(page) == {"dead": "3", "retrying": "2"}
     assert f"/replays/new?sub={sub}&amp;choose=unsent" in page
+
+
+@pytest.mark.usefixtures("sub")
+def test_the_link_that_counts_the_retries_keeps_the_tenant(operator, post, monkeypatch):
+    draft_replay = ops.bulk.draft_replay
+
+    def time_out_on_retries(ctx, scope, **options):
+        if State.RETRIED in options["failed_states"]:
+            raise StatementTimeoutError("too slow")
+        return draft_replay(ctx, scope, **options)
+
+    monkeypatch.setattr(ops.bulk, "draft_replay", time_out_on_retries)
+    page = operator.get(post(operator, "/replays/new?tenant=acme", choose="dead").location).text
+    assert '"/replays/new?tenant=acme&amp;choose=retrying">Count the retries' in page
 
 
 def test_it_warns_of_a_failing_endpoint_once_its_deliveries_are_chosen(operator, post, records):
