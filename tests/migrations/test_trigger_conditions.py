@@ -43,3 +43,17 @@ def test_only_starting_an_operators_discard_of_unsent_events_locks_the_fan_out(
     db.execute("UPDATE webhook_discards SET state = 'RUNNING', tenant = %s", (tenant,))
     held = db.execute("SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
     assert bool(held.rowcount) == locks
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "erases"),
+    [("NULL", "now()", True), ("NULL", "NULL", False), ("now()", "now()", False)],
+)
+def test_only_the_removal_of_a_tenant_searches_the_mail_for_its_name(db, before, after, erases):
+    db.execute(f"INSERT INTO webhook_tenants (id, removed_at) VALUES ('17', {before})")
+    db.execute(
+        "INSERT INTO webhook_mail (recipient, items, next_attempt_at)"
+        """ VALUES ('ops@shop.test', '[{"title": "Acme Tools (17) is paused"}]', NULL)"""
+    )
+    db.execute(f"UPDATE webhook_tenants SET removed_at = {after}")
+    assert db.execute("SELECT FROM webhook_mail").rowcount == (0 if erases else 1)

@@ -155,6 +155,7 @@ _CONDITIONS: Final = ("tests/migrations/test_trigger_conditions.py",)
 _TESTS_BY_TRIGGER: Final = {
     "webhook_discards_rule": _CONDITIONS,
     "webhook_subscriptions_was_off": _CONDITIONS,
+    "webhook_tenants_name": _CONDITIONS,
     "webhook_event_types_access": ("tests/dashboard/test_missing_events.py",),
     "webhook_tenants_features": ("tests/dashboard/test_missing_events.py",),
     "webhook_subscriptions_tenant": _TENANTS,
