@@ -112,8 +112,9 @@ $(BUILDER): constraints.txt scripts/setup.sh
 	@PYTHON='$(PYTHON)' sh scripts/setup.sh $(VENV)
 	@touch $@
 
+demo: export FENCEPOST_HOME ?= .fencepost-demo
 demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and traffic
-	@FENCEPOST_HOME="$${FENCEPOST_HOME:-.fencepost-demo}" $(BIN)/fencepost demo
+	@$(BIN)/fencepost demo
 
 check: lint.ruff lint.format ## the quick checks: ruff, unit tests, fencing, and that options and filters are complete
 	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport
