@@ -37,6 +37,12 @@
     });
   }
 
+  /* Late matches would replace the choice that is being made, or undo the one that was made. */
+  document.addEventListener("htmx:before:swap", (event) => {
+    const isInUse = ":is(:active, :focus-within, .drop:not([open]) *)";
+    if (event.target.matches?.(`.menu > [hx-sync]${isInUse}`)) event.preventDefault();
+  });
+
   /* Typing in a picker's search field does not change the filter. */
   document.addEventListener(
     "input",

@@ -94,6 +94,32 @@ def test_a_picker_takes_the_best_match_and_gives_the_focus_back(site, page):
     expect(page.locator(".drop[open]")).to_have_count(0)
 
 
+@pytest.mark.parametrize("arrives", ["during the click", "after the click"])
+def test_a_pickers_late_matches_undo_no_choice(site, page, arrives):
+    def let_matches_arrive():
+        held.pop().continue_()
+        expect(menu.locator(".htmx-request")).to_have_count(0)
+
+    site.records.subscription(tenant="in-a-hurry")
+    page.goto("/deliveries")
+    menu, held = open_menu(page, "Tenant"), []
+    menu.get_by_role("searchbox").fill("in-a-hur")
+    choice = menu.locator("[value=in-a-hurry][data-match]")
+    expect(choice).to_be_visible()
+    page.route("**find_tenant=in-a-hurry*", lambda route: held.append(route))  # noqa: PLW0108
+    menu.get_by_role("searchbox").fill("in-a-hurry")
+    eventually(lambda: menu.locator(".htmx-request").count() and held)
+    choice.hover()
+    page.mouse.down()
+    if arrives == "during the click":
+        let_matches_arrive()
+    page.mouse.up()
+    if arrives == "after the click":
+        let_matches_arrive()
+    expect(choice).to_be_checked()
+    page.wait_for_url("**/deliveries?tenant=in-a-hurry")
+
+
 def test_j_opens_the_first_row_when_the_open_delivery_is_not_listed(site, page, ids):
     (other,) = site.records.deliveries(site.records.subscription("not in the list").id)
     page.goto(f"{page.url}&open={other}")
