@@ -15,6 +15,17 @@ from support.waiting import LIMIT
 pytestmark = pytest.mark.slow
 
 SCOPED = ("/overview", "/deliveries", "/dlq", "/incidents", "/overview/waiting")
+# In groups, because a small machine cannot refresh all of them at once within htmx's timeout.
+LIVE_PAGES = {
+    "lists": ("/overview?from=-7d", *SCOPED[1:], "/subscriptions"),
+    "scoped": (
+        *(f"{path}?sub={{sub}}&from=-1d" for path in SCOPED[:4]),
+        "/subscriptions/{sub}?from=-1d",
+        "/tenants/{tenant}?from=-1d",
+    ),
+    "others": ("/replays", "/tenants", "/holds", "/audit", "/event-types", "/workers"),
+    "portal": ("/subscriptions", "/events", "/incidents", "/replays", "/subscriptions/{sub}"),
+}
 DEAD = "dead_at IS NOT NULL AND discarded_at IS NULL"
 
 
@@ -114,33 +125,28 @@ def test_a_quiet_installation_hides_no_old_order_and_no_slow_delivery(ordinary, 
     assert not found, "\n".join(found)
 
 
-def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_customer):
+@pytest.mark.parametrize("group", LIVE_PAGES)
+def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_customer, group):
     """It is the last test, since it changes the installation."""
-    site, tenant = installation.site, installation.troubled[-1]
-    records = site.records
-    sub = records.subscription("watched", tenant=tenant).id
+    site, records, is_portal = installation.site, installation.site.records, group == "portal"
+    # Events made by hand have random ids, so those of other groups would disorder a portal's log.
+    tenant = installation.troubled[-1 if is_portal else 0]
+    sub = records.subscription(f"watched {group}", tenant=tenant).id
     records.send(records.deliveries(sub)[0], 200)
     roll(records.conn)
-    of_sub = [f"{path}?sub={sub}&from=-1d" for path in SCOPED[:4]]
-    others = ("/replays", "/tenants", "/holds", "/audit", "/event-types", "/workers")
-    details = (f"/subscriptions/{sub}?from=-1d", f"/tenants/{tenant}?from=-1d")
-    paths = ("/overview?from=-7d", *SCOPED[1:], "/subscriptions", *of_sub, *others, *details)
-    pages = [(new_page(at=site), path, None) for path in paths]
-    for path in ("/subscriptions", "/events", "/incidents", "/replays", f"/subscriptions/{sub}"):
-        customer, portal = as_customer(site, tenant)
-        pages.append((customer, portal + path, customer.context.new_page()))
-    for page, path, _ in pages:
-        page.goto(path)
-    fresh = new_page(at=site)
+    pages = []
+    for path in LIVE_PAGES[group]:
+        page, base = as_customer(site, tenant) if is_portal else (new_page(at=site), "")
+        page.goto(base + path.format(sub=sub, tenant=tenant))
+        pages.append(page)
 
     stop_time(records.conn, records.value("SELECT fencepost_now() + interval '1 s'"))
     records.dead(sub, 2)
     make_failing(records, sub)
-    records.value("SELECT webhook_publish('a.b', '{}', tenant => 'newcomer')")
+    records.value("SELECT webhook_publish(%s, '{}', tenant => %s)", f"new.{group}", f"new-{group}")
     roll(records.conn)
 
     found = []
-    for page, _, own_fresh in pages:
-        if judge.says_live(page):
-            found += judge.judge_liveness(page, own_fresh or fresh, 3 if found else LIMIT)
+    for page in filter(judge.says_live, pages):
+        found += judge.judge_liveness(page, 3 if found else LIMIT)
     assert not found, "\n".join(found)
