@@ -177,20 +177,19 @@ def says_live(page):
     return page.get_by_test_id("live-pill").is_visible()
 
 
-def judge_liveness(page, seconds=LIMIT):
+def judge_liveness(page, fresh, seconds=LIMIT):
     """Wait until a page reads like a fresh copy of itself, or offers its new rows."""
     waited = 0
-    with page.context.new_page() as fresh:
-        while True:
-            fresh.goto(page.url)
-            shown, facts = page.evaluate(_READ_FACTS), fresh.evaluate(_READ_FACTS)
-            is_same = sorted(shown.split()) == sorted(facts.split())  # live rows keep their places
-            if is_same or re.search(r"\d+\+? new, show|Show newer events", shown):
-                return
-            if waited >= seconds:
-                break
-            page.wait_for_timeout(500)
-            waited += 0.5
-    pairs = enumerate(zip(shown, facts, strict=False))
-    at = max(0, next((n for n, (old, new) in pairs if old != new), 0) - 30)
-    yield f"{page.url} says “{shown[at : at + 90]}” for “{facts[at : at + 90]}”"
+    while True:
+        fresh.goto(page.url)
+        shown, facts = page.evaluate(_READ_FACTS), fresh.evaluate(_READ_FACTS)
+        is_same = sorted(shown.split()) == sorted(facts.split())  # live rows keep their places
+        if is_same or re.search(r"\d+\+? new, show|Show newer events", shown):
+            return
+        if waited >= seconds:
+            pairs = enumerate(zip(shown, facts, strict=False))
+            at = max(0, next((n for n, (old, new) in pairs if old != new), 0) - 30)
+            yield f"{page.url} says “{shown[at : at + 90]}” for “{facts[at : at + 90]}”"
+            return
+        page.wait_for_timeout(500)
+        waited += 0.5

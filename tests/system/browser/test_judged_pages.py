@@ -139,6 +139,7 @@ def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_cust
         page, base = as_customer(site, tenant) if is_portal else (new_page(at=site), "")
         page.goto(base + path.format(sub=sub, tenant=tenant))
         pages.append(page)
+    operator = new_page(at=site)
 
     stop_time(records.conn, records.value("SELECT fencepost_now() + interval '1 s'"))
     records.dead(sub, 2)
@@ -148,5 +149,6 @@ def test_a_page_that_says_live_follows_its_facts(installation, new_page, as_cust
 
     found = []
     for page in filter(judge.says_live, pages):
-        found += judge.judge_liveness(page, 3 if found else LIMIT)
+        fresh = page.context.new_page() if is_portal else operator
+        found += judge.judge_liveness(page, fresh, 3 if found else LIMIT)
     assert not found, "\n".join(found)
