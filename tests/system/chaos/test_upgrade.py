@@ -186,7 +186,7 @@ def test_older_workers_block_the_migration_but_older_producers_keep_working(
     assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(published)
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.4.0", "0.5.0", "0.6.0", PREVIOUS])
+@pytest.mark.parametrize("release", RELEASES)
 def test_old_releases_unfinished_work_completes_after_upgrade(  # noqa: PLR0915 - one story
     release, server, fresh_database, environ, tmp_path
 ):
@@ -254,6 +254,9 @@ def test_old_releases_unfinished_work_completes_after_upgrade(  # noqa: PLR0915 
         assert state == "RUNNING"
         assert 0 < requeued < 8
         stored = states(), terms()
+        # Migration 0008 ends a replay of 0.1.0, and leaves the rest of its dead letters in the DLQ.
+        ending, replayed = ("FAILED", requeued) if release == "0.1.0" else ("DONE", 8)
+        dead = 10 - replayed
 
         migrate(url)
 
@@ -261,9 +264,9 @@ def test_old_releases_unfinished_work_completes_after_upgrade(  # noqa: PLR0915 
         today = Commands(environ, url)
         today.run("subscription", "resume", "busy")
         with Program(environ(url), tmp_path / "today.log", name="today") as new:
-            eventually(lambda: states() == {"DELIVERED": 15, "DLQ": 2}, within=60)
-            eventually(lambda: replay() == ("DONE", 8, 0))
-            assert today.json("dlq", "replay", "--yes")["requeued"] == 2
+            eventually(lambda: states() == {"DELIVERED": 17 - dead, "DLQ": dead}, within=60)
+            eventually(lambda: replay() == (ending, replayed, 0))
+            assert today.json("dlq", "replay", "--yes")["requeued"] == dead
             eventually(lambda: states() == {"DELIVERED": 17})
         today.run("verify")
     arrived = []
