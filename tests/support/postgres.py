@@ -8,6 +8,7 @@ import pwd
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import threading
@@ -242,6 +243,11 @@ class Pooler:
         """Return the database's URL through the pooler."""
         return f"postgresql://{login}@/{self._name}?host={self._folder}&port={_PORT}"
 
+    def is_listening(self) -> bool:
+        """Return whether it takes connections. Its socket's file appears a moment earlier."""
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.connect_ex(f"{self._folder}/.s.PGSQL.{_PORT}") == 0
+
     def reconnect(self) -> None:
         """Close the server connections, so that changed login settings take effect."""
         self.tell("RECONNECT")
@@ -290,10 +296,11 @@ logfile = {folder}/log
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
+    pooler = Pooler(folder, target)
     try:
-        eventually(lambda: process.poll() is not None or list(folder.glob(".s.PGSQL.*")))
+        eventually(lambda: process.poll() is not None or pooler.is_listening())
         assert process.poll() is None, (folder / "log").read_text()
-        yield Pooler(folder, target)
+        yield pooler
     finally:
         process.terminate()
         process.wait(30)
