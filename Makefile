@@ -9,7 +9,7 @@ DEMO := $(VENV)/fencepost-demo
 BUILDER := $(VENV)/fencepost-builder
 TOOLS := $(VENV)/tools/bin
 NODE_PACKAGES := $(VENV)/node/installed
-ATHERIS_VERSION := 3.0.0
+ATHERIS_VERSION := 3.1.0
 ATHERIS := $(VENV)/atheris-$(ATHERIS_VERSION)
 PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
@@ -167,7 +167,7 @@ fuzz: $(ATHERIS) ## fuzz the HTTP response parser; FUZZ_SECONDS=15; needs Linux 
 fuzz-long: ## the same for five minutes
 	@$(MAKE) fuzz FUZZ_SECONDS=300
 
-# In no extra, because it has wheels for few systems.
+# In no extra, because it has wheels for few systems, and only for Python 3.12 to 3.14.
 $(ATHERIS): | setup
 	$(BIN)/python -m pip install --quiet --only-binary :all: atheris==$(ATHERIS_VERSION)
 	@touch $@
@@ -202,13 +202,14 @@ test-pg15: needs.pg15 needs.slow setup ## the tests on PostgreSQL again, on the 
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(SERVER_TESTS)
 
 # SQLAlchemy before 2.0.51 cannot roll back a session whose PREPARE fails, with or without Fencepost.
-test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
+test-lowest: needs.conda $(VENV)/lowest/bin/pytest ## a part of the tests with the oldest Python and libraries that pyproject.toml allows; needs micromamba
 	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) $(INTERFACES) \
 	    --deselect tests/publishing/test_two_phase.py::test_failed_prepare_rolls_back_the_event
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
-	@PYTHON=$(BIN)/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
+	@micromamba create -y -q -p $(VENV)/oldest -c conda-forge python=3.11
+	@PYTHON=$(VENV)/oldest/bin/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
 
 test-newest: needs.conda $(VENV)/newest/bin/pytest ## a part of the tests on the newest Python; needs micromamba
 	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) $(INTERFACES)

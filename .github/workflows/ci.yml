@@ -46,7 +46,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - uses: actions/setup-go@v6
         with:
           go-version: stable
@@ -54,6 +54,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - name: Install the Python of .python-version
+        run: |
+          micromamba create -y -q -p "$PWD/.python" -c conda-forge "python=$(cat .python-version)"
+          echo "PYTHON=$PWD/.python/bin/python" >>"$GITHUB_ENV"
       - run: bash scripts/stages.sh ${{ matrix.targets }}
 
   macos:
@@ -70,6 +74,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: sudo sh scripts/loopback.sh
       - run: make --keep-going test

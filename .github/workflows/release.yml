@@ -18,7 +18,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: make dist
       - name: Check that the tag names this version
         run: ls "dist/fencepost-${GITHUB_REF_NAME#v}-py3-none-any.whl"

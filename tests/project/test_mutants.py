@@ -35,11 +35,12 @@ def used_globals(scope):
 
 def test_no_python_mutant_uses_an_undefined_name() -> None:
     """A NameError would kill the mutant, even if no test notices its fault."""
+    from_python = {*dir(builtins), "__file__", "__conditional_annotations__"}
     for mutant in faults.mutants(ROOT):
         if mutant.file.endswith(".py"):
             module = symtable(mutant.text, mutant.file, "exec")
             defined = {each.get_name() for each in module.get_symbols() if each.is_local()}
-            assert used_globals(module) - defined <= {*dir(builtins), "__file__"}, mutant.name
+            assert used_globals(module) - defined <= from_python, mutant.name
 
 
 def test_every_guard_comment_in_sql_yields_one_mutant() -> None:
