@@ -242,7 +242,7 @@ def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender
 def test_only_the_host_page_can_set_the_frames_theme(strict_page, origin):
     page = strict_page
     frame = embedded(page, f"{origin}/acme/webhooks")
-    font = (resource_path("static") / "vendor/inter-5.3.2.woff2").read_bytes()
+    font = (resource_path("static") / "vendor/inter-6.0.3.woff2").read_bytes()
     page.route(f"{origin}/font", lambda route: route.fulfill(body=font))
     look = {"accent": "#ff0000", "background": "#112233", "font": "serif", "fontUrl": "/font"}
     page.evaluate("(look) => portal.update({theme: 'dark', look})", look)
