@@ -7,7 +7,13 @@ from pathlib import Path
 from psycopg.conninfo import conninfo_to_dict
 
 _VENV = Path(sys.prefix)
-_PLACES = (os.environ["PATH"], _VENV / "bin", _VENV / "go/bin", "/usr/local/go/bin")
+_PLACES = (
+    _VENV / "java/bin",
+    os.environ["PATH"],
+    _VENV / "bin",
+    _VENV / "go/bin",
+    "/usr/local/go/bin",
+)
 
 TOOLCHAINS = {
     "PATH": os.pathsep.join(map(str, _PLACES)),

@@ -18,9 +18,9 @@ DOCUMENT = ROOT / "docs" / "openapi.json"
 def typescript(run, copy_of, url):
     folder = copy_of("tests/system/languages/node")
     run("npx", "openapi-typescript", f"{url}/openapi.json", "-o", "schema.d.ts", cwd=folder)
-    strict = ("--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck")
+    strict = ("--strict", "--module", "nodenext", "--noEmit", "--skipLibCheck")
     run("npx", "tsc", *strict, "client.ts", cwd=folder)
-    return folder, ("node", "client.js")
+    return folder, ("node", "client.ts")
 
 
 def go(run, copy_of, _url):

@@ -77,7 +77,7 @@ print(json.dumps([
 """
 
 
-@pytest.mark.parametrize(("generation", "version"), [(1, "1.99.1"), (2, "2.9.1")])
+@pytest.mark.parametrize(("generation", "version"), [(1, "1.99.1"), (2, "2.12.0")])
 def test_svix_sdks_v1_and_v2_can_read_the_fake_svix_server(run, tmp_path, generation, version):
     run(
         sys.executable, "-m", "pip", "install", "-q", "--target=.", f"svix=={version}", cwd=tmp_path
