@@ -73,7 +73,7 @@ _RETRYABLE: Final[Sequence[Failure]] = (
     (ErrorClass.RESET, None, "connection reset by peer"),
 )
 _PERMANENT: Final[Sequence[Failure]] = (
-    (ErrorClass.HTTP_4XX, 422, "422 Unprocessable Entity"),
+    (ErrorClass.HTTP_4XX, 422, "422 Unprocessable Content"),
     (ErrorClass.HTTP_4XX, 404, "404 Not Found"),
     (ErrorClass.HTTP_4XX, 400, "400 Bad Request"),
     (ErrorClass.HTTP_4XX, 401, "401 Unauthorized"),

@@ -1,4 +1,4 @@
-"""Escaping, masking and validation of untrusted text, and the shared timestamp format."""
+"""Escaping, masking and validation of untrusted text, and shared formats."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import shlex
 import unicodedata
 from contextlib import suppress
 from datetime import UTC, datetime
+from http import HTTPStatus
 from typing import Final
 from urllib.parse import quote
 
@@ -20,6 +21,14 @@ _EMAIL_PATTERN: Final = re.compile(
     r"@[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})+",
     re.ASCII,
 )
+
+# RFC 9110 renamed these, and Python has the new names only from 3.13 on.
+_RENAMED_PHRASES: Final = {
+    413: "Content Too Large",
+    414: "URI Too Long",
+    416: "Range Not Satisfiable",
+    422: "Unprocessable Content",
+}
 
 # Control characters, line and paragraph separators, direction controls and lone surrogates.
 _UNSAFE_CHARACTER_PATTERN: Final = re.compile(
@@ -243,3 +252,8 @@ def format_duration(ms: float) -> str:
     if hours:
         return f"{hours} h {minute:02d} min"
     return f"{minute} min {second:02d} s" if second else f"{minute} min"
+
+
+def reason_phrase(status: int) -> str:
+    """Return the standard phrase of an HTTP status, or raise ValueError if it has none."""
+    return _RENAMED_PHRASES.get(status, HTTPStatus(status).phrase)

@@ -32,6 +32,7 @@ from fencepost.errors import NodeUnreachableError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
 from fencepost.ndjson import InvalidLineError, LineTooLongError, TooManyLinesError
 from fencepost.operations.fleet.publishing import TenantMovingError
+from fencepost.text import reason_phrase
 
 _log = logging.getLogger("fencepost.api")
 
@@ -47,8 +48,6 @@ _UNPRINTABLE_PATTERN = re.compile(
 )
 _RETRY_AFTER_503_SECONDS: Final = 5
 
-# RFC 9110 renamed these two reason phrases, but Python 3.11 still has their RFC 7231 wording.
-_TITLES_BY_STATUS: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
 ERROR_CODES_BY_STATUS: Final = {
     400: "bad_request",
     401: "unauthenticated",
@@ -107,16 +106,11 @@ def error_code_for_status(status: int) -> str:
     return ERROR_CODES_BY_STATUS.get(status, "http_error")
 
 
-def title_for_status(status: int) -> str:
-    """Return the reason phrase for an HTTP status."""
-    return _TITLES_BY_STATUS.get(status, HTTPStatus(status).phrase)
-
-
 def problem_response(problem: Problem) -> Response:
     """Build the response for a problem."""
     document: dict[str, object] = {
         "type": "about:blank",  # with this type, RFC 9457 wants the reason phrase as the title
-        "title": title_for_status(problem.status),
+        "title": reason_phrase(problem.status),
         "status": problem.status,
         "code": problem.code,
         "detail": to_printable_line(problem.detail, _MAX_PROBLEM_DETAIL_CHARS),

@@ -20,7 +20,6 @@ from fencepost.dashboard.access import customers
 from fencepost.dashboard.api.errors import (
     ERROR_CODES_BY_STATUS,
     PROBLEM_MEDIA_TYPE,
-    title_for_status,
 )
 from fencepost.dashboard.api.requests import declared_query_parameters
 from fencepost.dashboard.api.responses import responses_from_return_type
@@ -33,6 +32,7 @@ from fencepost.dashboard.api.schemas import (
 from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, requires_no_login, role_required_by_view
 from fencepost.dashboard.runtime import process_services
 from fencepost.shapes import EventType, Fault, Id, Number, TenantId
+from fencepost.text import reason_phrase
 
 ViewFunction = Callable[..., Any]
 
@@ -233,7 +233,7 @@ def _describe_request_body(view: ViewFunction, schemas: SchemaRegistry) -> JsonO
 
 
 def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> JsonObject:  # noqa: ANN401  # any type
-    response: JsonObject = {"description": title_for_status(status)}
+    response: JsonObject = {"description": reason_phrase(status)}
     is_failed_probe = status == HTTPStatus.SERVICE_UNAVAILABLE and shape is not None
     if not is_failed_probe:
         response |= _describe_response_headers(status)
@@ -247,7 +247,7 @@ def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> Json
 def _describe_error_response(status: int, schemas: SchemaRegistry) -> JsonObject:
     content = {PROBLEM_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(Fault)}}
     return {
-        "description": title_for_status(status),
+        "description": reason_phrase(status),
         **_describe_response_headers(status),
         "content": content,
     }

@@ -14,7 +14,7 @@ from typing import Final
 
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.subscriptions.options import SendingOptions, follows_endpoint_health
-from fencepost.text import mask_url
+from fencepost.text import mask_url, reason_phrase
 
 DEFAULT_MAX_ATTEMPTS: Final = SendingOptions().max_attempts
 DEFAULT_BACKOFF_BASE: Final = timedelta(seconds=SendingOptions().backoff_base_seconds)
@@ -306,7 +306,7 @@ def _error_class_for_status(status: int) -> ErrorClass:
 def format_status_with_phrase(status: int) -> str:
     """Return a status with its standard phrase, such as ``503 Service Unavailable``."""
     try:
-        return f"{status} {HTTPStatus(status).phrase}"
+        return f"{status} {reason_phrase(status)}"
     except ValueError:
         return f"{status}"
 

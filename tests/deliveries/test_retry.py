@@ -7,7 +7,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy, parse_retry_after
+from fencepost.deliveries.retry import (
+    RETRY_PRESETS,
+    RetryPolicy,
+    format_status_with_phrase,
+    parse_retry_after,
+)
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -215,3 +220,18 @@ def test_invalid_or_past_retry_after_is_ignored(text: str | None) -> None:
 def test_parse_retry_after_never_raises(text: str) -> None:
     floor = parse_retry_after(text, NOW)
     assert floor is None or timedelta(0) <= floor <= timedelta(hours=24)
+
+
+@pytest.mark.parametrize(
+    "named",
+    [
+        "413 Content Too Large",
+        "414 URI Too Long",
+        "416 Range Not Satisfiable",
+        "422 Unprocessable Content",
+        "503 Service Unavailable",
+        "599",
+    ],
+)
+def test_a_status_has_the_same_name_on_every_python(named):
+    assert format_status_with_phrase(int(named[:3])) == named
