@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import inf
 from typing import Final
 
 from fencepost.dashboard.ui import presentation
@@ -19,7 +20,7 @@ _MAX_TOTAL_BREAKS_PERCENT: Final = 45.0
 # time in which any is.
 IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 _TARGET_TICK_COUNT: Final = 5
-_MIN_TICK_GAP_PERCENT: Final = 9.0  # keeps the labels of neighbouring ticks from overlapping
+_CHARACTER_WIDTH_PERCENT: Final = 2.3  # of a label on a phone, where the axis is shortest
 _TICK_SPACING_CHOICES_MS: Final = tuple(
     [base * 10**power for power in range(4) for base in (1, 2, 5)]
     + [seconds * 1000 for seconds in (10, 15, 30)]
@@ -110,19 +111,20 @@ class WaterfallTimeAxis:
             ),
             _TICK_SPACING_CHOICES_MS[-1],
         )
-        last_x = -_MIN_TICK_GAP_PERCENT
+        past_the_end = (100.0, inf)
+        taken = [*((cut.x, cut.x + cut.width) for cut in self.breaks), past_the_end]
+        last_label = None
         for time in self._tick_candidates(step):
             x = self.x_percent(time)
-            is_clear = all(
-                abs(x - cut.x - cut.width / 2) >= _MIN_TICK_GAP_PERCENT / 2 for cut in self.breaks
-            )
-            if (
-                x - last_x >= _MIN_TICK_GAP_PERCENT
-                and x <= 100 - _MIN_TICK_GAP_PERCENT / 2
-                and is_clear
-            ):
-                yield WaterfallTick(x, presentation.format_time_axis_label(time))
-                last_x = x
+            label = presentation.format_time_axis_label(time)
+            half_width = len(label) * _CHARACTER_WIDTH_PERCENT / 2
+            left, right = x - half_width, x + half_width
+            is_clear = all(right < a or b < left for a, b in taken)
+            # After a long break, the step is finer than the labels.
+            if is_clear and label != last_label:
+                yield WaterfallTick(x, label)
+                taken.append((left, right))
+                last_label = label
 
     def _tick_candidates(self, step: int) -> Iterator[int]:
         """Yield the start of each uncut interval and the multiples of ``step`` in it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 from uuid import UUID
 
@@ -141,3 +142,27 @@ def slow_to_be_claimed(records: Records) -> UUID:
     trail.add(3_617_000, "DELIVERED", "a", 2, status=200)
     begins = records.value("SELECT fencepost_now() - interval '2 hours'")
     return write(records.conn, records.subscription("an hour apart").id, trail, begins=begins)
+
+
+def replayed_after(records, ms):
+    """A refused attempt and, after a replay, an accepted one. Each takes a moment."""
+    trail = taken_in().add(45, "LEASED", "a", 1).add(55, "ATTEMPTED", "a", 1)
+    trail.add(121, "FAILED", "a", 1, status=422, **{"class": "http_4xx"})
+    trail.add(121, "DLQ", "a", 1, reason="budget_spent")
+    trail.add(ms, "REPLAYED", "user al", operator="user al").add(ms, "RETRIED", "user al")
+    trail.add(ms + 264, "LEASED", "a", 2).add(ms + 274, "ATTEMPTED", "a", 2)
+    trail.add(ms + 327, "DELIVERED", "a", 2, status=200)
+    begins = records.value("SELECT fencepost_now() - interval '1 day'")
+    return write(records.conn, records.subscription("replayed").id, trail, begins=begins)
+
+
+@pytest.mark.parametrize("ms", [181_986, 51_900_000], ids=["minutes", "hours"])
+def test_axis_labels_of_a_replay_neither_overlap_nor_repeat_on_a_phone(site, page, ms):
+    page.set_viewport_size({"width": 375, "height": 850})
+    page.goto(f"/deliveries/{replayed_after(site.records, ms)}")
+    page.evaluate("document.fonts.ready")
+    labels = page.locator(".axis text").all_text_contents()
+    assert len(set(labels)) == len(labels) >= 2
+    boxes = [each.bounding_box() for each in page.locator(".axis :is(text, use)").all()]
+    boxes.sort(key=lambda box: box["x"])
+    assert all(left["x"] + left["width"] <= right["x"] for left, right in pairwise(boxes))
