@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any, cast
 
 log = logging.getLogger(__name__)
@@ -29,27 +29,41 @@ def load_expired_columns(row: Any, fields: set[str]) -> None:  # noqa: ANN401
     state = row._sa_instance_state  # noqa: SLF001
     if not _expired(state) & fields:
         return
-    is_whole_row = state.expired
-    wanted = fields  # receivers rely on every column of a row that was committed
-    if not is_whole_row:
-        wanted = fields - _deferred_columns(state) if _was_flushed(state) else set()
-    if _can_load(state):
-        # A flush could fail on an object that the application has yet to complete.
-        flushing = nullcontext() if is_whole_row else state.session.no_autoflush
-        with flushing, suppress(sys.modules["sqlalchemy"].exc.InvalidRequestError):
-            for _ in range(2):  # loading flushes, which can expire more
-                if names := _expired(state) & wanted:
-                    state.session.refresh(row, names)
-    if is_whole_row and _expired(state) & wanted:
-        raise ValueError(
-            f"a {type(row).__name__} has expired columns that cannot be loaded here,"
-            " so refresh it in its session"
-        )
+    if state.expired:
+        _load_committed_row(row, state, fields)
+    elif _was_flushed(state) and _can_load(state):
+        _load_flushed_row(row, state, fields - _deferred_columns(state))
     if missing := _expired(state) & fields:
         log.warning(
             "A %s is published without %s, which have expired. To send them, refresh them first.",
             type(row).__name__, ", ".join(sorted(missing)),
         )  # fmt: skip
+
+
+def _load_committed_row(row: Any, state: Any, fields: set[str]) -> None:  # noqa: ANN401
+    """Read every column as the application would, so that ``raiseload`` is obeyed."""
+    refusal = ValueError(
+        f"a {type(row).__name__} has expired columns that cannot be loaded here,"
+        " so refresh it in its session"
+    )
+    if not _can_load(state):
+        raise refusal
+    try:
+        for name in _expired(state) & fields:
+            getattr(row, name)
+        if names := state.unloaded & fields:  # loading flushes, which can expire more
+            state.session.refresh(row, names)
+    except sys.modules["sqlalchemy"].exc.SQLAlchemyError as error:
+        raise refusal from error
+
+
+def _load_flushed_row(row: Any, state: Any, fields: set[str]) -> None:  # noqa: ANN401
+    """Load without a flush, which could fail on an object that is not yet complete."""
+    errors = sys.modules["sqlalchemy"].exc
+    # InternalError means that the row's transaction had already failed.
+    with state.session.no_autoflush, suppress(errors.InvalidRequestError, errors.InternalError):
+        if names := _expired(state) & fields:
+            state.session.refresh(row, names)
 
 
 def _expired(state: Any) -> set[str]:  # noqa: ANN401

@@ -12,6 +12,8 @@ import pytest
 import sqlmodel
 from django.utils.functional import lazystr
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter, field_serializer
+from sqlalchemy import NullPool
+from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import aliased, defer, deferred, load_only
 from typing_extensions import TypedDict
@@ -157,6 +159,21 @@ class Account(sqlmodel.SQLModel, table=True):
     hash: str = sqlmodel.Field(default="private", sa_column=_HASH)
 
 
+_PIN = sqlmodel.Column("pin", sqlmodel.Text)
+
+
+class Card(sqlmodel.SQLModel, table=True):
+    __mapper_args__ = {"properties": {"pin": deferred(_PIN, raiseload=True)}}
+
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    pin: str = sqlmodel.Field(default="private", sa_column=_PIN)
+
+
+class Refund(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    reason: str = sqlmodel.Field(default="private", exclude=True)
+
+
 @pytest.fixture
 def session():
     engine = sqlmodel.create_engine("sqlite://")
@@ -198,6 +215,31 @@ def test_expired_row_without_a_session_is_refused(session):
     session.close()
     with pytest.raises(InvalidInputError, match=r"Bill has expired columns.*refresh"):
         sent(bill)
+
+
+def test_committed_row_with_a_column_that_may_not_be_loaded_is_refused(session):
+    Card.__table__.create(session.connection())
+    session.add(card := Card())
+    session.commit()
+    with pytest.raises(InvalidInputError, match="Card has expired columns"):
+        sent(card)
+
+
+def test_committed_row_is_refused_if_the_flush_before_its_loading_fails(session):
+    session.add(order := Order())
+    session.commit()
+    session.add(Bill(amount=None))
+    with pytest.raises(InvalidInputError, match="Order has expired columns"):
+        sent(order)
+
+
+def test_committed_row_is_loaded_as_if_the_application_had_read_it(session):
+    Refund.__table__.create(session.connection())
+    session.add(refund := Refund())
+    session.commit()
+    assert sent(refund) == {"id": 1}
+    session.close()
+    assert refund.reason == "private"
 
 
 def test_excluded_reference_to_a_parent_is_not_followed():
@@ -323,6 +365,20 @@ def test_column_that_a_query_left_out_stays_out_when_a_flush_changes_it(session,
     session.flush()
     assert sent(order) == {"id": 1, "total": 1, "version": 7}
     assert "published without note," in caplog.text
+
+
+def test_flushed_row_of_a_failed_transaction_is_sent_with_what_it_has(superuser_url, caplog):
+    url = superuser_url.replace("postgresql:", "postgresql+psycopg:")
+    with sqlmodel.Session(sqlmodel.create_engine(url, poolclass=NullPool)) as session:
+        Order.__table__.create(session.connection())
+        session.add(order := Order())
+        session.flush()
+        order.total = 2
+        session.flush()
+        with pytest.raises(DataError):
+            session.connection().exec_driver_sql("SELECT 1 / 0")
+        assert sent(order) == {"id": 1, "total": 2, "note": "private"}
+    assert "published without version" in caplog.text
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
