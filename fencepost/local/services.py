@@ -5,7 +5,7 @@ from __future__ import annotations
 import http.client
 import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -74,9 +74,10 @@ def is_dashboard_ready(settings: Settings) -> bool:
     """Ask the dashboard whether it is ready to serve."""
     host = dashboard_url_from_bind(settings).removeprefix("http://")
     connection = http.client.HTTPConnection(host, timeout=5)
-    with suppress(OSError, http.client.HTTPException):
+    with closing(connection), suppress(OSError, http.client.HTTPException):
         connection.request("GET", "/readyz")
-        return connection.getresponse().status == http.client.OK
+        with connection.getresponse() as response:
+            return response.status == http.client.OK
     return False
 
 

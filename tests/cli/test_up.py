@@ -75,7 +75,7 @@ def staged_by_git(folder: Path) -> str:
 def test_up_starts_all_processes_restarts_a_worker_and_stops_cleanly(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
-    up = Command(environ_of_home, "up")
+    up = Command(environ_of_home | {"PYTHONWARNINGS": "default::ResourceWarning"}, "up")
     url = up.says(r"Dashboard  (http://\S+)")[1]
     link = up.says(r"Log in     http://[^/]+(/login/\S+)")[1]
     token = up.says(r"API token  (fp_\S+)")[1]
@@ -100,6 +100,7 @@ def test_up_starts_all_processes_restarts_a_worker_and_stops_cleanly(
     assert up.end() == 0
     wait_until_nothing_runs(home)
     assert "Traceback" not in up.output
+    assert "ResourceWarning" not in up.output.partition("Ctrl-C stops everything")[0]
     assert staged_by_git(home.parent) == ""
 
 

@@ -31,7 +31,7 @@ class Command:
             start_new_session=True,
         )
         self.output = ""
-        self._reader = threading.Thread(target=self._read)
+        self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def _read(self) -> None:
