@@ -20,8 +20,8 @@ def without_fencepost(
     """Return an ``include_name`` that hides ``webhook_*`` and ``fencepost_*``, unless yours.
 
     If you remove a model with such a name, its table is hidden too, so write its ``drop_table``
-    yourself. In a shared schema, Alembic may still read the hidden tables, and warn harmlessly that
-    it does not know the types ``xid8`` and ``pg_snapshot``.
+    yourself. Alembic may still read the hidden tables, and warn harmlessly that it does not know
+    the types ``xid8`` and ``pg_snapshot``.
 
     Args:
         metadata: Alembic's ``target_metadata``. Its tables are never hidden.
