@@ -65,7 +65,9 @@ class ServerPair:
         eventually(lambda: _ask(old, _END_WRITERS) == 0)
         end = _ask(old, "SELECT pg_current_wal_flush_lsn()")
         _wait_for(new, f"SELECT pg_last_wal_receive_lsn() >= '{end}'")
-        assert _ask(new, "SELECT pg_promote()")
+        # A statement that waits holds a snapshot, which can block the rest of the replay.
+        assert _ask(new, "SELECT pg_promote(wait => false)")
+        _wait_for(new, "SELECT NOT pg_is_in_recovery()")
         self._primary, self._other = new, old
         self.has_switched.set()
         _wait_for(new, _HAS_RELAY)
