@@ -61,6 +61,10 @@ class User:
     def evaluate(self, expression, *arguments):
         return self.driver.execute_script(f"return {expression}", *arguments)
 
+    def cookies(self):
+        """Return the page's cookies. Firefox sometimes lists a deleted one, empty and expired."""
+        return [cookie for cookie in self.driver.get_cookies() if cookie["value"]]
+
     def sees(self, selector, text=""):
         self._act(selector, text, lambda _element: None)
 

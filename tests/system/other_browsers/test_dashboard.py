@@ -35,7 +35,7 @@ def test_theme_cookie_persists_and_logout_deletes_the_session_cookie(user, url, 
     user.click("#theme")  # a script overwrites the server's cookie
     user.driver.refresh()
     user.sees("html[data-theme=light]")
-    assert {cookie["secure"] for cookie in user.driver.get_cookies()} == {scheme == "https"}
+    assert {cookie["secure"] for cookie in user.cookies()} == {scheme == "https"}
 
     user.click("[name=theme] [value=system]")  # the server deletes the script's cookie
     user.click("form:has([name=theme]) button")
@@ -44,7 +44,7 @@ def test_theme_cookie_persists_and_logout_deletes_the_session_cookie(user, url, 
     user.click(".account summary")
     user.click("button", "Log out")
     user.sees(".gate #password")
-    purposes = {cookie["name"].rpartition("_")[2] for cookie in user.driver.get_cookies()}
+    purposes = {cookie["name"].rpartition("_")[2] for cookie in user.cookies()}
     assert "device" in purposes
     assert "session" not in purposes
 

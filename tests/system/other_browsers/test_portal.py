@@ -25,7 +25,7 @@ def test_the_portal_opens_in_a_tab_of_its_own(user, site, url, tenant):
     user.sees("html[data-theme=light] .who", tenant)
     user.click("button", "Log out")
     user.sees("[data-testid=entrance][data-state=out]")
-    assert not [each for each in user.driver.get_cookies() if "portal_session" in each["name"]]
+    assert not [each for each in user.cookies() if "portal_session" in each["name"]]
 
 
 def test_a_frame_on_the_same_site_renews_its_login_and_replays(user, site, embed, tenant):
