@@ -154,7 +154,14 @@ class Standby:
     def promote(self) -> None:
         """Promote the standby. The old primary must be stopped."""
         with self.superuser() as conn:
-            assert conn.execute("SELECT pg_promote()").fetchone() == (True,)
+            promote(conn)
+
+
+def promote(conn: Connection[Any]) -> None:
+    """Promote the standby that ``conn``, in autocommit mode, is connected to."""
+    # A statement that waits holds a snapshot, which can block the rest of the replay.
+    assert conn.execute("SELECT pg_promote(wait => false)").fetchone() == (True,)
+    eventually(lambda: conn.execute("SELECT WHERE NOT pg_is_in_recovery()").rowcount, within=90)
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.local.postgres import POSTGRES_DATA_FOLDER, choose_server_os_user
 from fencepost.local.postgres_watch import run_as_os_user
 from support.fleet import new_server
-from support.postgres import data_folder, halt, postmaster
+from support.postgres import data_folder, halt, postmaster, promote
 from support.waiting import eventually
 
 _END_WRITERS = """
@@ -65,9 +65,8 @@ class ServerPair:
         eventually(lambda: _ask(old, _END_WRITERS) == 0)
         end = _ask(old, "SELECT pg_current_wal_flush_lsn()")
         _wait_for(new, f"SELECT pg_last_wal_receive_lsn() >= '{end}'")
-        # A statement that waits holds a snapshot, which can block the rest of the replay.
-        assert _ask(new, "SELECT pg_promote(wait => false)")
-        _wait_for(new, "SELECT NOT pg_is_in_recovery()")
+        with psycopg.connect(new.superuser_url(), autocommit=True) as conn:
+            promote(conn)
         self._primary, self._other = new, old
         self.has_switched.set()
         _wait_for(new, _HAS_RELAY)
