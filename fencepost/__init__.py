@@ -1,6 +1,6 @@
 """Fencepost: webhooks that are never lost, and a timeline for each of them."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0.dev0"
 
 import sys
 from importlib import import_module
