@@ -3,8 +3,6 @@
 python benchmarks/backlog.py --endpoints 1000 --backlog 1000000 [--hanging]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

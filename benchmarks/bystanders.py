@@ -1,7 +1,5 @@
 """The tenants whose delays ``fairness.py`` measures, and their receiver, in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

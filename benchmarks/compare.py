@@ -7,8 +7,6 @@ migrates and verifies databases of its own. A ratio is the median of those of ru
 each other, since a shared machine's speed can double within minutes. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

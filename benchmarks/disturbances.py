@@ -1,7 +1,5 @@
 """The loads beside which ``fairness.py`` measures other tenants."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import multiprocessing

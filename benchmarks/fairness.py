@@ -7,8 +7,6 @@ over 5 times what it is alone, or if one of its events is refused or does not ar
 python benchmarks/fairness.py [--parts expressions subscriptions tenant-subscriptions flood]
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import resource

@@ -1,7 +1,5 @@
 """Measure the fan-out of 2 kB payloads with and without filters, in turns."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import secrets

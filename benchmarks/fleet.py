@@ -4,8 +4,6 @@ Each turn commits a backlog of tenants' events, shared evenly among the nodes, a
 and delivery. All nodes share this machine, so this shows what a fleet costs, not how it scales.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -3,8 +3,6 @@
 python benchmarks/guest.py --baseline OTHER/.venv/bin/python doorbell lone idle aged
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

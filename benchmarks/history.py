@@ -7,8 +7,6 @@ pending deliveries.
 If the database is in a fleet, all nodes are filled: each customer is a tenant on one of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 All times are in microseconds since 1970.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect
 from collections import Counter, defaultdict

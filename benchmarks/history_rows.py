@@ -4,8 +4,6 @@ Each encoder returns one field with its length prefix, so repeated fields can be
 "Binary Format" in https://www.postgresql.org/docs/current/sql-copy.html.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

@@ -1,7 +1,5 @@
 """A fleet of embedded servers for the benchmarks."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator, Mapping

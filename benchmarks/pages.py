@@ -5,8 +5,6 @@
 ``--nodes`` the history is spread over a fleet and has tenants, so the portal is timed too.
 """
 
-from __future__ import annotations
-
 import argparse
 import html
 import http.client

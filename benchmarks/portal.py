@@ -1,7 +1,5 @@
 """What a tenant can request: the portal's ``PAGES``, and API ``URLS`` with a bound token."""
 
-from __future__ import annotations
-
 import re
 
 import requests

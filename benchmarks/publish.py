@@ -1,7 +1,5 @@
 """Measure what publishing adds to a transaction, batch throughput, and schema checks."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -3,8 +3,6 @@
 The history has no payloads or trails, which lists do not read. A worker adds complete deliveries.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

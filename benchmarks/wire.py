@@ -1,7 +1,5 @@
 """Just enough HTTP for a load generator that shares the CPU with what it measures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -39,7 +37,7 @@ class Client:
             self._streams = self._streams or await asyncio.open_connection("127.0.0.1", self._port)
             self._streams[1].write(message)
             head, _ = await read_message(self._streams[0])
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return "no answer"
         finally:
             if not head or CLOSING.search(head):

@@ -1,7 +1,5 @@
 """The dashboard and the HTTP API."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -3,8 +3,6 @@
 gunicorn's master only supervises, so it imports neither the application nor the database driver.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging
@@ -213,7 +211,7 @@ def raise_open_file_limit() -> int:
     if 0 <= soft < file_limit:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             file_limit = soft
     return max(_CONNECTION_LIMIT_RANGE[0], file_limit - _RESERVED_FILE_DESCRIPTORS)
 

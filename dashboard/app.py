@@ -1,7 +1,5 @@
 """Assembles the Flask application."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta

@@ -1,14 +1,12 @@
 """Decides for every request who is calling, and whether they may use the route."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from functools import partial
-from typing import Any, Final, Literal, TypeVar, cast
+from typing import Any, Final, Literal, cast
 from uuid import UUID
 
 from flask import Flask, current_app, g, redirect, request
@@ -54,9 +52,6 @@ _SYSTEM_WIDE_ROUTES_PATTERN: Final = re.compile(
 _ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}
 )
-
-
-ViewFunctionT = TypeVar("ViewFunctionT", bound=Callable[..., Any])
 
 
 class Role(StrEnum):
@@ -127,7 +122,9 @@ def resolve_acting_tenant(requested_tenant: str | None, actor: Actor | None = No
     return (actor or cast("Actor", g.actor)).as_caller.tenant_to_act_for(requested_tenant)
 
 
-def requires_role(role: str) -> Callable[[ViewFunctionT], ViewFunctionT]:
+def requires_role[ViewFunctionT: Callable[..., Any]](
+    role: str,
+) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Declare a route's role. ``authorize_request`` enforces it, in any order of decorators."""
     needed = Role(role)
 
@@ -138,19 +135,19 @@ def requires_role(role: str) -> Callable[[ViewFunctionT], ViewFunctionT]:
     return decorator
 
 
-def requires_no_login(view: ViewFunctionT) -> ViewFunctionT:
+def requires_no_login[ViewFunctionT: Callable[..., Any]](view: ViewFunctionT) -> ViewFunctionT:
     """Declare that a route needs no login."""
     setattr(view, _VIEW_ROLE_ATTRIBUTE, NO_LOGIN_REQUIRED)
     return view
 
 
-def also_in_portal(view: ViewFunctionT) -> ViewFunctionT:
+def also_in_portal[ViewFunctionT: Callable[..., Any]](view: ViewFunctionT) -> ViewFunctionT:
     """Declare that a route is also served in the portal, where undeclared routes return 404."""
     setattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, True)
     return view
 
 
-def portal_only(view: ViewFunctionT) -> ViewFunctionT:
+def portal_only[ViewFunctionT: Callable[..., Any]](view: ViewFunctionT) -> ViewFunctionT:
     """Declare that only the portal has this route."""
     setattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, _PORTAL_ONLY_MARKER)
     return view

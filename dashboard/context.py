@@ -1,12 +1,10 @@
 """Adapts the current Flask request to the ``OperationContext`` that the operations layer takes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from flask import g, request
 from psycopg import Connection
@@ -35,8 +33,6 @@ from fencepost.store.fleet import Fleet, Node, edits
 operations.import_all()
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class RequestContext(OperationContext):
@@ -96,7 +92,7 @@ class RequestContext(OperationContext):
     def nodes_to_query(self, tenant: str | None = None) -> Sequence[Node]:
         return fleet.nodes_for_request(tenant)
 
-    def run_on_each_node(
+    def run_on_each_node[T](
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
         return fleet.run_on_each_node(lambda: work(database.current_request_connection()), among)
@@ -113,7 +109,7 @@ class RequestContext(OperationContext):
     def make_node_connector(self) -> edits.NodeConnector:
         return partial(_borrow_node_connection, connection_pools())
 
-    def run_configuration_query(self, work: Callable[[Connection[Any]], T]) -> T:
+    def run_configuration_query[T](self, work: Callable[[Connection[Any]], T]) -> T:
         return fleet.run_with_failover(lambda: work(database.current_request_connection()))
 
     def cache_tenant_nodes(self, homes: Mapping[str | None, Node | None]) -> None:

@@ -5,8 +5,6 @@ with the field ``once`` is refused the second time. Either key is claimed in the
 does the work, so a request that fails or dies before its commit leaves the key free.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

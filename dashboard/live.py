@@ -4,8 +4,6 @@ A stream that reconnects resumes from its "mark", a position in the trail. Witho
 with the signal ``resync``: a fleet has no common position, and tenants are not sent the position.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -14,7 +12,7 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection as Driver
@@ -50,7 +48,7 @@ _FENCED_WRITES_SUBQUERY: Final = (
 )
 
 
-SseDataByEventName: TypeAlias = Mapping[str, Mapping[str, Any]]
+type SseDataByEventName = Mapping[str, Mapping[str, Any]]
 """The data of server-sent events by event name. Several changes of one kind share one event."""
 _WatchedRowsById = dict[UUID, tuple[tuple[object, ...], dict[str, Any]]]
 """For each watched delivery or replay: the values that reveal a change, and the page's data."""

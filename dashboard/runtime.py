@@ -1,14 +1,12 @@
 """Per-process application state, request ids, cookie names and request coalescing."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 from uuid import uuid4
 
 from flask import Flask, Response, current_app, g, has_request_context, request
@@ -43,7 +41,6 @@ _PORTAL_TERM_BY_OPERATOR_TERM: Final = {
 _TERMS_TO_REWORD_PATTERN: Final = re.compile(
     rf"\B'[^']*'|(?<!\S)({'|'.join(_PORTAL_TERM_BY_OPERATOR_TERM)})\b(?![.-]\w)", re.IGNORECASE
 )
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +200,7 @@ def is_path_under(path: str, prefix: str) -> bool:
     return f"{path}/".startswith(f"{prefix}/")
 
 
-class RecentResult(Generic[T]):
+class RecentResult[T]:
     """A result that is computed again once it is ``seconds`` old, by one caller at a time."""
 
     def __init__(self, seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
@@ -222,7 +219,7 @@ class RecentResult(Generic[T]):
 
 
 @dataclass(eq=False, slots=True)
-class _CoalescedCall(Generic[T]):
+class _CoalescedCall[T]:
     """The callers that wait for the result of the same computation."""
 
     waiters: int = 0
@@ -230,7 +227,7 @@ class _CoalescedCall(Generic[T]):
     pending: Future[T] | None = None  # the result of the next computation, which has not started
 
 
-class CallCoalescer(Generic[T]):
+class CallCoalescer[T]:
     """Shares one computation among callers that arrive within ``delay()`` seconds.
 
     A cache could return data older than the signal that made a page refresh, which would then stay

@@ -1,7 +1,5 @@
 """CSRF protection, security headers, trusted hosts and reverse proxies."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

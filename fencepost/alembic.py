@@ -1,12 +1,9 @@
 """Keeps an application's Alembic from dropping Fencepost's tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from sqlalchemy import MetaData
+from sqlalchemy import MetaData
 
 __all__ = ["without_fencepost"]
 

@@ -4,8 +4,6 @@ Pydantic writes a model's JSON Schema with its aliases, but by default dumps it 
 names. Receivers may rely on those names, so we give advice and leave the body alone.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import logging
@@ -91,5 +89,5 @@ def _find_renamed(sent: object, aliased: object) -> _Alias | None:
                 return _Alias(field, alias)
         return _find_renamed(list(sent.values()), list(aliased.values()))
     if isinstance(sent, list) and isinstance(aliased, list):
-        return next(filter(None, map(_find_renamed, sent, aliased)), None)
+        return next(filter(None, map(_find_renamed, sent, aliased, strict=False)), None)
     return None

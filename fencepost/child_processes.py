@@ -4,8 +4,6 @@ It is for native libraries that cannot be interrupted: the kernel ends the job i
 use it too, so it needs only the standard library.
 """
 
-from __future__ import annotations
-
 import gc
 import mmap
 import os

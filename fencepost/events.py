@@ -1,7 +1,5 @@
 """Validation and encoding of events: types, payloads, idempotency keys and globs."""
 
-from __future__ import annotations
-
 import codecs
 import dataclasses
 import json
@@ -14,7 +12,7 @@ from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
 from itertools import accumulate
-from typing import Any, Final, NoReturn, TypeAlias, cast
+from typing import Any, Final, NoReturn, cast
 from uuid import UUID
 
 from fencepost import aliases, pydantic_dumps
@@ -22,7 +20,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, PayloadMismatchError
 from fencepost.text import escape_to_one_line
 
-IdLike: TypeAlias = str | int | UUID | Enum
+type IdLike = str | int | UUID | Enum
 """An id from the producer's own tables."""
 
 JSON_CONTENT_TYPE: Final = "application/json"

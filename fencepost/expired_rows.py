@@ -3,8 +3,6 @@
 SQLAlchemy is not a dependency, so it is taken from ``sys.modules``.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

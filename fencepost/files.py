@@ -1,7 +1,5 @@
 """Reads user-supplied files with a size limit."""
 
-from __future__ import annotations
-
 from typing import IO, Final
 
 _READ_CHUNK_BYTES: Final = 1 << 20

@@ -1,7 +1,5 @@
 """Ids that sort by the time of their creation."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import UUID

@@ -4,8 +4,6 @@ A call such as ``log.info("lease.lost delivery=%s error=%s", id_, error)`` is sp
 its format string, so values may contain anything. Other messages go into ``msg`` whole.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """Core dataclasses: deliveries, subscriptions, leases, bulk actions and users."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields

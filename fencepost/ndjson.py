@@ -1,7 +1,5 @@
 """Reads a batch of events, one JSON object a line, and keeps each payload's exact bytes."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import codecs
@@ -171,7 +169,7 @@ def _read_payload(number: int, members: Mapping[str, JsonMember], text: str) -> 
         return base64.b64decode(
             _read_string_field(number, members, "payload_base64"), validate=True
         )
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         message = "this is not base64 (the standard alphabet, padded)."
         raise InvalidLineError(number, "payload_base64", message) from None
 

@@ -1,7 +1,5 @@
 """What a process publishes with: ``configure``, and the ``Producer`` that ``publish`` takes."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Publishes events in the caller's transaction, so they exist only if it commits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Leaves it to Pydantic to dump the values that it has rules for, without importing it."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """What a program tells systemd: that it is ready, what it is doing, and why it gave up."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -3,8 +3,6 @@
 ``install`` requires ``pip install 'fencepost[server]'``, unless ``FENCEPOST_OUTBOX`` is set.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

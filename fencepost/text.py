@@ -1,7 +1,5 @@
 """Escaping, masking and validation of untrusted text, and shared formats."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -6,8 +6,6 @@ its own, the receiver's span would hang from one that no tracing system has.
 The header ``baggage`` is never stored or sent, because it often holds private data.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every recording is the same. Calls do not move the clock, so a new one changes o
 and those that show its effect.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Writes the API's reference from its OpenAPI document and the recorded examples."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ Of the 1,694 cases that need no protocol buffers, 1,377 are right and 317 are re
 None gives a wrong value.
 """
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import re
@@ -120,7 +118,7 @@ def run_case(text: str, expected: str | None) -> str:
 
 def _same(one: object, other: object) -> bool:
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(_same, one, other, strict=True))
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
     return repr(one) == repr(other) or (type(one) is type(other) and one == other)

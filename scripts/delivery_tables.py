@@ -1,7 +1,5 @@
 """The reference's diagram and tables of a delivery's states, moves and reasons."""
 
-from __future__ import annotations
-
 from markdown_tables import table
 
 from fencepost.deliveries.reasons import REASON_BY_CODE

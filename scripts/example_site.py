@@ -4,8 +4,6 @@ The clock stands still unless it is moved, a worker's steps run only when they a
 random bytes depend only on the time and the request. Nothing is sent: each attempt gets a 422.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

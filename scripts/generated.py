@@ -3,8 +3,6 @@
 With ``--check``, write nothing and exit with 1 if any is out of date.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

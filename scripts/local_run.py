@@ -1,7 +1,5 @@
 """Runs ``fencepost demo`` in a temporary folder, for the manual's pictures."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Formats the manual's tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

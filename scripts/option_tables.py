@@ -1,7 +1,5 @@
 """The reference's tables of settings and of a subscription's options, in sections."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 

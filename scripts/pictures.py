@@ -1,7 +1,5 @@
 """Take the manual's pictures from a fresh demo: ``make pictures``."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

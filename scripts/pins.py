@@ -1,7 +1,5 @@
 """Check that constraints.txt installs from wheels on every supported system, or rewrite it."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

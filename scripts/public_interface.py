@@ -1,7 +1,5 @@
 """Lists what programs may rely on, one promise to a line; see docs/reference/compatibility.md."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing

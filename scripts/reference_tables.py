@@ -3,8 +3,6 @@
 # A constant may be private to its module and still be documented. A row has one line.
 # ruff: noqa: SLF001, E501
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 pg_dump finds every object. This module only sorts its entries into subjects, and shortens them.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

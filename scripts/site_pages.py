@@ -4,8 +4,6 @@ The Markdown is written for the repository. So this adds the pages at its top, a
 source file that is linked, and points the links at them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ A module of the store has both kinds of function, so this looks at names instead
 writes if it leads, within the store, to SQL that changes rows or the schema.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -7,8 +7,6 @@
 ``TEST_CLUSTER`` is a stopped data folder with the template in it, to copy instead of making one.
 """
 
-from __future__ import annotations
-
 import gc
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """Run one worker, which delivers webhooks until it is stopped."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """Divides a worker's budget of connections among its purposes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

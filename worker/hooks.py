@@ -1,7 +1,5 @@
 """Named points in a worker's run at which tests can intervene."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A step does one unit of work and returns the seconds to wait before its next cal
 worker, ``clock`` is a function that returns monotonic seconds.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """A worker's Prometheus metrics, and the server for ``/metrics`` and ``/healthz``."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import sys

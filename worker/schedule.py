@@ -1,7 +1,5 @@
 """The table of a worker's background jobs: what runs on which thread, and how often."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial

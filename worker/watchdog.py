@@ -1,7 +1,5 @@
 """Tells systemd's watchdog that the worker does not hang."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Assembles a worker from settings, runs it and drains it."""
 
-from __future__ import annotations
-
 import logging
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Names a route's action as the audit log does, for a request that never reaches its view."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

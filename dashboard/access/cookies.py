@@ -1,7 +1,5 @@
 """The cookies of logins: sessions, the portal's frames, single sign-on and known devices."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from typing import Any, Final
@@ -156,7 +154,7 @@ def _read_known_device_cookie() -> RememberedDevice | None:
             request.cookies.get(prefixed_cookie_name(_KNOWN_DEVICE_COOKIE_NAME), "")
         )
         return RememberedDevice(UUID(user_id), str(id_))
-    except (BadData, TypeError, ValueError):
+    except BadData, TypeError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Encrypts tenants' pagination cursors, whose sequence numbers would reveal total traffic."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Customers are denied every API route that is not listed here, so a new route is denied by default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ Error messages from the database driver and AWS KMS name hosts, logins and files
 operators see them. Everyone else gets a generic reason, and the message goes to the log.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from functools import lru_cache

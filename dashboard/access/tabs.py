@@ -5,8 +5,6 @@ hash of the cookie, so the URL works with no other login. A second cookie, for a
 holds the latest login, which serves URLs without a key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Bulk replays, backfills and discards. Create a draft, check its counts, then start it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost import operations as ops

@@ -1,7 +1,5 @@
 """Deliveries, their attempts and payloads, the dead letter queue, and search."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Turn every error under /api into an RFC 9457 problem document."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """The event catalogue."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote

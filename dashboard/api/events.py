@@ -1,7 +1,5 @@
 """Publish events, singly or in NDJSON batches, and read or erase them."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Holds, which stop the sending of some event types or of all."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost import operations as ops

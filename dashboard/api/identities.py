@@ -1,7 +1,5 @@
 """Dashboard users and API tokens."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from flask import g, request, url_for

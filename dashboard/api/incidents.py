@@ -1,7 +1,5 @@
 """Incidents: an endpoint's trouble, from its first failure until no event is missing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from flask import g, request

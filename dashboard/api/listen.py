@@ -4,8 +4,6 @@ Listeners poll, and a poll never waits, so they hold neither threads nor connect
 in the cursor: any process can answer the next poll.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
@@ -80,6 +78,6 @@ def _decode_cursor(text: str) -> ListenerCursor:
     text = cursors.decrypt_cursor(process_services().secret, text)
     try:
         return msgspec.convert(_cursor_signer().loads(text), ListenerCursor, str_keys=True)
-    except (BadData, msgspec.ValidationError):
+    except BadData, msgspec.ValidationError:
         message = "The cursor is not from this installation; start without it."
         raise InvalidInputError("cursor", message) from None

@@ -1,7 +1,5 @@
 """Test emails, which check that the workers can send through their mail server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost import operations as ops

@@ -1,7 +1,5 @@
 """Statistics, workers, alerts, the audit log and encryption keys."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The databases of a fleet."""
 
-from __future__ import annotations
-
 from fencepost import shapes
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role

@@ -1,7 +1,5 @@
 """The OpenAPI document, generated from the route declarations."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping

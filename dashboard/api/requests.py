@@ -1,7 +1,5 @@
 """Declare and strictly parse request bodies and query strings, within size and time limits."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -9,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, wraps
-from typing import IO, Annotated, Any, Final, Literal, NoReturn, TypedDict, TypeVar
+from typing import IO, Annotated, Any, Final, Literal, NoReturn, TypedDict
 
 import msgspec
 from flask import current_app, g, request
@@ -27,7 +25,6 @@ BODY_IDLE_TIMEOUT_SECONDS: Final = 10  # longest pause while a body is being rec
 BODY_READ_TIMEOUT_SECONDS: Final = 120  # the longest that receiving a whole body may take
 MAX_BODY_BYTES: Final = 65_536  # limits JSON request bodies; event payloads have their own limit
 
-ViewFunctionT = TypeVar("ViewFunctionT", bound=Callable[..., Any])
 
 _MAX_JSON_SCHEMA_BODY_BYTES: Final = 2_000_000
 _READ_CHUNK_BYTES: Final = 65_536
@@ -38,7 +35,7 @@ _JSON_MEDIA_TYPE: Final = "application/json"
 _ERROR_PATH_FIELD_PATTERN: Final = re.compile(r"\.(\w+)")
 
 
-def documents_raw_body(
+def documents_raw_body[ViewFunctionT: Callable[..., Any]](
     media: Mapping[str, Any], *, headers: Mapping[str, Any] | None = None
 ) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Document a raw body for OpenAPI. The arguments map media types and headers to shapes."""
@@ -126,7 +123,7 @@ class EmptyRequest(TypedDict):
     """An empty object, or no body at all."""
 
 
-def accepts_json_body(
+def accepts_json_body[ViewFunctionT: Callable[..., Any]](
     shape: type[Any] = EmptyRequest, *, validate: bool = True
 ) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Parse the JSON body as the ``TypedDict`` ``shape`` and pass it to the view as ``body``.
@@ -315,7 +312,9 @@ class IdempotencyParameters(TypedDict, total=False):
     ]
 
 
-def accepts_query_parameters(shape: type[Any]) -> Callable[[ViewFunctionT], ViewFunctionT]:
+def accepts_query_parameters[ViewFunctionT: Callable[..., Any]](
+    shape: type[Any],
+) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Declare a route's query parameters as a ``TypedDict``. By default it accepts none."""
 
     def decorate(view: ViewFunctionT) -> ViewFunctionT:

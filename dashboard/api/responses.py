@@ -1,11 +1,8 @@
 """Response types and pagination. A view's return type also defines its OpenAPI responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from types import UnionType
-from typing import Any, Literal, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from urllib.parse import urlencode
 
 from flask import request
@@ -15,15 +12,12 @@ from fencepost.dashboard.runtime import process_services
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.shapes import Listing
 
-JsonBodyT = TypeVar("JsonBodyT")
-RowT = TypeVar("RowT")
+type ResponseHeaders = dict[str, str]
 
-ResponseHeaders: TypeAlias = dict[str, str]
-
-AcceptedResponse: TypeAlias = tuple[JsonBodyT, Literal[202]]
-CreatedResponse: TypeAlias = tuple[JsonBodyT, Literal[201], ResponseHeaders]
-ListResponse: TypeAlias = tuple[Listing[JsonBodyT], ResponseHeaders]
-NoContentResponse: TypeAlias = tuple[Literal[""], Literal[204]]
+type AcceptedResponse[JsonBodyT] = tuple[JsonBodyT, Literal[202]]
+type CreatedResponse[JsonBodyT] = tuple[JsonBodyT, Literal[201], ResponseHeaders]
+type ListResponse[JsonBodyT] = tuple[Listing[JsonBodyT], ResponseHeaders]
+type NoContentResponse = tuple[Literal[""], Literal[204]]
 
 
 def location_header(path: str) -> ResponseHeaders:
@@ -42,9 +36,8 @@ class DeclaredSuccessResponse:
 def responses_from_return_type(view: Callable[..., Any]) -> Iterator[DeclaredSuccessResponse]:
     """Yield the status and body shape of each response that a view's return annotation allows."""
     annotation = get_type_hints(view, include_extras=True)["return"]
-    is_union = get_origin(annotation) in {Union, UnionType}
-    alternatives = get_args(annotation) if is_union else (annotation,)
-    for alternative in alternatives:
+    alternatives = get_args(annotation) if get_origin(annotation) is Union else (annotation,)
+    for alternative in map(_expand_alias, alternatives):
         shape, *others = (
             get_args(alternative) if get_origin(alternative) is tuple else (alternative,)
         )
@@ -52,6 +45,14 @@ def responses_from_return_type(view: Callable[..., Any]) -> Iterator[DeclaredSuc
         is_json = hasattr(get_origin(shape) or shape, "__required_keys__")
         status = statuses[0] if statuses else 200
         yield DeclaredSuccessResponse(status, shape if is_json else None)
+
+
+def _expand_alias(annotation: Any) -> Any:  # noqa: ANN401 - a type expression
+    """Return what one of the aliases above stands for, with its argument filled in."""
+    value = getattr(annotation, "__value__", None)
+    if value is None:
+        return annotation
+    return value[get_args(annotation)] if get_args(annotation) else value
 
 
 # Pagination
@@ -77,7 +78,7 @@ def decode_pagination_cursors(scope: str) -> DecodedPaginationParams:
     )
 
 
-def paginated_response(
+def paginated_response[RowT, JsonBodyT](
     page: Page[RowT], to_json: Callable[[RowT], JsonBodyT], *, scope: str
 ) -> ListResponse[JsonBodyT]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""

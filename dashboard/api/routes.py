@@ -1,7 +1,5 @@
 """The blueprint shared by all API routes."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

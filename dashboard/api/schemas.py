@@ -1,7 +1,5 @@
 """The JSON Schemas of the OpenAPI document, in the forms that code generators understand."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

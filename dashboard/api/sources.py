@@ -1,7 +1,5 @@
 """Sources and their refused rows. Only the CLI can add a source or set its URL."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from flask import request

@@ -1,7 +1,5 @@
 """Subscriptions and their signing secrets."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

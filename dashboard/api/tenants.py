@@ -1,7 +1,5 @@
 """Tenants: their status, limits, pauses, portal links and removal."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from flask import g

@@ -1,7 +1,5 @@
 """The time axis of a waterfall, either linear or with long idle periods shortened."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The earlier period that charts and tiles are compared with."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final

@@ -1,7 +1,5 @@
 """Geometry of line and bar charts. Positions are in percent, with y measured from the top."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The charts on the overview and subscription pages, and the definitions of their metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta

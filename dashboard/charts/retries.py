@@ -1,7 +1,5 @@
 """The causes of a retry rate: whose retries they were, and what had failed before them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """The small timeline in each row of a list. All rows share one logarithmic scale."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence

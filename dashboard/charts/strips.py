@@ -1,7 +1,5 @@
 """The deliveries of one event, drawn one per line on a shared time axis."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """An endpoint's attempts over the last day: successes above a line, and failures below it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

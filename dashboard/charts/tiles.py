@@ -1,7 +1,5 @@
 """The four tiles of the overview and of a subscription's page."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """A delivery's timeline as its page shows it: stages, waterfall bars and trail lines."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

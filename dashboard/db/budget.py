@@ -1,7 +1,5 @@
 """A connection pool that stays within the dashboard's budget, and serves requests in order."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """The dashboard's connection pools, transactions and read replica."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -6,14 +6,12 @@ unreachable ("away"), it is any other node. In code that this module runs on a g
 single database, the code just runs there.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 from uuid import UUID
 
 from flask import Response, request
@@ -46,8 +44,6 @@ from fencepost.store.deadlines import run_in_thread
 from fencepost.store.fleet import Node, edits
 from fencepost.subscriptions.conventions import InstallationConventions
 
-T = TypeVar("T")
-
 _OMITTED_NODES_ENVIRON_KEY: Final = "fencepost.away"
 _NODE_IS_PINNED_ENVIRON_KEY: Final = "fencepost.node_is_chosen"
 _EDIT_PENDING_NODES_KEY: Final = "fencepost.not_in_force"
@@ -64,7 +60,7 @@ def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
     return current_fleet().nodes
 
 
-def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
+def run_on_each_node[T](work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
     """Run ``work`` on each reachable node of ``among`` or of this request; list the results.
 
     The calls run concurrently, so ``work`` must not change shared state, and needs its own
@@ -81,7 +77,7 @@ def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None)
     return [results[node] for node in among if node in results]
 
 
-def _run_on_reachable_nodes(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
+def _run_on_reachable_nodes[T](work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
     """Run ``work`` on the request's own node in this thread, and on each other in a new thread."""
     own_node = current_node()
     reachable = [
@@ -143,7 +139,7 @@ def release_node_pool_slot(_error: BaseException | None = None) -> None:
         slots.give_back()
 
 
-def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
+def run_with_failover[T](work: Callable[[], T], *, may_repeat: bool = True) -> T:
     """Run ``work``, on another node if the request's node fails. Raises NodeUnreachableError."""
     spare_nodes = current_fleet().nodes[1:] if may_repeat else ()
     for _ in spare_nodes:
@@ -230,7 +226,7 @@ def refuse_if_actor_access_stale(id_: UUID, tenant: str | None) -> None:
         raise OwnerUnreachableError(current_fleet().owner.name)
 
 
-def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
+def _start_thread_on_node[T](node: Node, work: Callable[[], T]) -> Future[T]:
     def run() -> T:
         with _using_other_node(node):
             return work()

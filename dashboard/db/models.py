@@ -1,7 +1,5 @@
 """Read-only ORM models. All writes use the named SQL in ``fencepost.store``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any

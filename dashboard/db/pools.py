@@ -1,7 +1,5 @@
 """A connection pool for each node of a fleet, and which one ``db.session`` uses."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """Keeps pages from crowding out publishing and probes, and one tenant from crowding out others."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

@@ -11,8 +11,6 @@ view last used for them.
 Every request of a tenant passes the waiting room first, whichever path it then takes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math
@@ -159,7 +157,7 @@ def parse_publish_request(
         )
         key = head.headers.get("idempotency-key")
         event = NewEvent(head.event_type, body, content_type, key, tenant, refs or None)
-    except (InvalidInputError, ForbiddenError, HTTPException, LookupError):
+    except InvalidInputError, ForbiddenError, HTTPException, LookupError:
         return None
     return HttpPublishRequest(actor.id, event, traces.from_headers(head.headers.get))
 

@@ -1,7 +1,5 @@
 """Publishes the events of several HTTP calls in one round trip and one commit."""
 
-from __future__ import annotations
-
 import logging
 import select
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Fetches keys from AWS KMS before a view runs, so that no transaction waits for them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flask import request

@@ -1,7 +1,5 @@
 """Each tenant's share of a dashboard process: how many of its requests run, wait or are refused."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

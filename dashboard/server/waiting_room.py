@@ -4,8 +4,6 @@ A request holds a thread while it waits for a quota slot or a delayed 429. Only 
 requests get that far. The rest queue here in order of arrival, and cost only a socket.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Actions on deliveries, subscriptions and tenants, as buttons."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final

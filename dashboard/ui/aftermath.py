@@ -1,7 +1,5 @@
 """What became of a dead letter's endpoint: its incident, and whether it works again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from uuid import UUID

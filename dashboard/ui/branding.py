@@ -1,7 +1,5 @@
 """The company's logo and colour in the portal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """An incident's events by type and by cause: tables in which each count links to its rows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """View logic shared by bulk replays and discards: draft, confirm, start and cancel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -24,7 +22,6 @@ from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_frag
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id, tenant_name_and_id
 from fencepost.dashboard.ui.replay_choice import (
     ANY_TIME,
-    BulkActionT,
     DraftChoice,
     kind_of,
     period_form_url,
@@ -40,7 +37,7 @@ from fencepost.store.sending import bulk, replays
 _KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "type", "state", "from", "to"}
 
 
-def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
+def find_bulk_action[BulkActionT: BulkAction](kind: type[BulkActionT], id_: str) -> BulkActionT:
     """Return the bulk action with the id from the URL, or raise NotFoundError."""
     return ops.bulk.get_merged_action(ctx, kind, parse_path_id(id_, kind.thing))
 
@@ -121,7 +118,7 @@ def render_draft_confirmation(
     )
 
 
-def start_draft_from_form(
+def start_draft_from_form[BulkActionT: BulkAction](
     kind: type[BulkActionT],
     id_: str,
     render_form: Callable[..., Response],
@@ -159,7 +156,7 @@ def start_draft_from_form(
     return redirect_after_post(url_for("replays.index") if more else _bulk_action_url(first))
 
 
-def _start_chosen(
+def _start_chosen[BulkActionT: BulkAction](
     choice: DraftChoice[BulkActionT],
     reason: str | None,
     read_terms: Callable[[BulkActionT, int], Mapping[str, Any]],

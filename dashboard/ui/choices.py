@@ -1,7 +1,5 @@
 """The filter bar's pickers, which find a tenant or a subscription among very many."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

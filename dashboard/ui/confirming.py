@@ -1,7 +1,5 @@
 """Forms that confirm a number of events, and ask again if it has grown."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from flask import request

@@ -1,7 +1,5 @@
 """A delivery's request as shell commands for the user to copy. No command contains a secret."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Dead letters as the pages show them: by cause and subscription, or by event type."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

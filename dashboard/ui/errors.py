@@ -1,7 +1,5 @@
 """Error pages and login redirects. Users never see a traceback."""
 
-from __future__ import annotations
-
 import logging
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """The filter of a list of events, for the API."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final, cast
 

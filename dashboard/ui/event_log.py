@@ -1,7 +1,5 @@
 """The portal's event log: a line for each delivery, and for each event that had none."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The request and response of one attempt, with bodies decoded for display."""
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import html
@@ -347,7 +345,7 @@ def _try_decode_charset(data: bytes, charset: str, *, is_cut: bool) -> str | Non
         if is_cut and 0 < len(data) - error.start < _MAX_BYTES_PER_CHARACTER:
             return _try_decode_charset(data[: error.start], charset, is_cut=False)
         return None
-    except (LookupError, ValueError):  # the charset is unknown, or is not a text encoding
+    except LookupError, ValueError:  # the charset is unknown, or is not a text encoding
         return None
 
 
@@ -416,7 +414,7 @@ def _indent_json(text: str) -> str | None:
     """Indent JSON. Only white space changes: strings, numbers and repeated keys stay as written."""
     try:
         _JSON_DECODER.decode(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     pieces = []
     depth = 0

@@ -1,7 +1,5 @@
 """Exporting deliveries as CSV."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Delivery filters in the dashboard: the filter bar, its chips and the scope of bulk actions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Onboarding hints for a new installation: publishing a first event, and the practice receiver."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode

@@ -1,7 +1,5 @@
 """Warnings that the next page shows once."""
 
-from __future__ import annotations
-
 from flask import flash
 
 

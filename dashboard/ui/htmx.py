@@ -1,7 +1,5 @@
 """Render a whole page, or only the block that htmx requests, from the same URL."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """View logic for incident pages: the list filter, the suggested next step and the timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Keeps the templates' line breaks and indentation out of the pages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

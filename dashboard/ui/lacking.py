@@ -1,7 +1,5 @@
 """What endpoints lack besides that which a replay has counted."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What every page needs: navigation, template globals, display preferences and static assets."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Delivery lists: pagination and match counts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

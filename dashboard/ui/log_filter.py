@@ -1,7 +1,5 @@
 """The filter of the portal's event log: its query string, tabs and filter bar."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import UUID

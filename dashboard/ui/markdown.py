@@ -1,7 +1,5 @@
 """Renders Markdown descriptions safely: raw HTML is escaped, and images are disabled."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import TYPE_CHECKING, Final
 

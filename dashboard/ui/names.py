@@ -1,7 +1,5 @@
 """Parses ids and choices in URLs, and looks up display names for ids."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Lists a subscription's options for its Settings tab."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

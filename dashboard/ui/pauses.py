@@ -1,7 +1,5 @@
 """Says who has stopped a subscription and why, as far as the reader may know."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from flask import g

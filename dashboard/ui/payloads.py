@@ -1,7 +1,5 @@
 """A delivery's payload and transformed body, for those who may see them. Each view is audited."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The time period of a statistics page, and the step size of its charts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

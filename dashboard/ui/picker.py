@@ -1,7 +1,5 @@
 """Choosing event types from the catalogue: the data and form of ``_event_types.html``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

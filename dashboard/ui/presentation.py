@@ -1,7 +1,5 @@
 """Display formats for times and numbers, and the label, colour and icon of each state."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

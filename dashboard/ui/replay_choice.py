@@ -1,13 +1,11 @@
 """The choice of what to replay. Each kind is counted by a draft of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from flask import g, request, url_for
 
@@ -21,8 +19,6 @@ from fencepost.models import BulkAction, Replay
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
 
-BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
-
 ANY_TIME: Final = datetime.fromtimestamp(0, UTC)
 _KINDS: Final = ("dead", "retrying", "unsent", "discarded", "delivered")
 _KIND_BY_STATE: Final = {"retried": "retrying", "delivered": "delivered"}
@@ -30,7 +26,7 @@ _UNCHOSEN_TIMEOUT: Final = "1 s"  # a kind that nobody has asked for must not de
 
 
 @dataclass(frozen=True, slots=True)
-class DraftChoice(Generic[BulkActionT]):
+class DraftChoice[BulkActionT: BulkAction]:
     """A draft, and those that were made with it. Alone, it is always chosen."""
 
     main: BulkActionT
@@ -71,7 +67,7 @@ class DraftChoice(Generic[BulkActionT]):
         return any(each.expires_at <= g.now for each in (self.main, *self.others))
 
 
-def read_choice(main: BulkActionT) -> DraftChoice[BulkActionT]:
+def read_choice[BulkActionT: BulkAction](main: BulkActionT) -> DraftChoice[BulkActionT]:
     """Read the parameters ``with`` and ``choose``. Raises InvalidInputError or NotFoundError."""
     if not isinstance(main, Replay) or not {"with", "choose"} & set(request.values):
         return DraftChoice(main, {}, ())

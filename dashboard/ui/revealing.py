@@ -1,7 +1,5 @@
 """What a user may see of endpoint URLs and responses, and the ids of the encryption keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime

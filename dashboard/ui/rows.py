@@ -1,7 +1,5 @@
 """The rows of a delivery list: each row's event identifiers, timeline and outcome in words."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

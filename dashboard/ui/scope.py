@@ -1,7 +1,5 @@
 """The scope: the tenant, subscription and period that stay as one moves between the main pages."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 from urllib.parse import urlencode
 

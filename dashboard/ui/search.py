@@ -1,7 +1,5 @@
 """What a search box was asked: forgives what people paste, and finds what is similar."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from collections.abc import Callable, Mapping, Sequence

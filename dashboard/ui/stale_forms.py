@@ -4,8 +4,6 @@ A form submits every field, so saving it would undo the other edit. Nor are the 
 without review: one may set a new URL, and the other a credential that is meant for the old URL.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """What a delivery is called now. Rows, tabs and counts take their words and filters from here."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Converts between a subscription's form and the fields that the API takes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The table of subscriptions with their statistics, for their list, the overview and tenants."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Above the deliveries of a percentile: whose they are, and where their time went."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

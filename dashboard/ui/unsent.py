@@ -1,7 +1,5 @@
 """The events that were not sent, and why. The list of deliveries shows them among its rows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The From and To controls: times typed in the reader's zone become instants in the URL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, tzinfo
@@ -107,7 +105,7 @@ def _to_datetime_local_value(text: str) -> str:
         return (
             f"{_time_bound_to_datetime(bound).astimezone(zones.request_time_zone()):%Y-%m-%dT%H:%M}"
         )
-    except (InvalidInputError, OverflowError):
+    except InvalidInputError, OverflowError:
         return ""
 
 

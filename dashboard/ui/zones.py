@@ -1,7 +1,5 @@
 """The reader's time zone, which every page, chart and form follows."""
 
-from __future__ import annotations
-
 from datetime import UTC, tzinfo
 from functools import cache
 from typing import Final, cast

@@ -1,7 +1,5 @@
 """The HTML pages of the dashboard and the portal, with one module for each subject."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 

@@ -1,7 +1,5 @@
 """``/audit``: the log of actions by users and tokens, including refused ones."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

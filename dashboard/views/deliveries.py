@@ -1,7 +1,5 @@
 """``/deliveries``: the delivery list. A single delivery's page is in ``views.delivery``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """``/deliveries/<id>``: a delivery's timeline, attempts, payload and actions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

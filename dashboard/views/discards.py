@@ -1,7 +1,5 @@
 """``/discards``: drafting, confirming and following a bulk discard."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flask import Blueprint, Response, request

@@ -1,7 +1,5 @@
 """``/dlq``: dead letters, grouped by cause or type, or as a flat list."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

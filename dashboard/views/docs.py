@@ -1,7 +1,5 @@
 """``/docs``: the webhook documentation that a company shows to its customers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter, deque
@@ -12,7 +10,7 @@ from functools import lru_cache
 from itertools import islice
 from operator import itemgetter
 from statistics import mode
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, current_app, g, redirect, render_template, request
@@ -46,7 +44,6 @@ from fencepost.subscriptions import signing, templates
 
 blueprint = Blueprint("docs", __name__)
 
-T = TypeVar("T")
 _SNIPPET_LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _ROUTE_PARAM_PATTERN: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
 # With more event types than this, the docs link to a page per type instead of showing each inline.
@@ -301,7 +298,7 @@ def _make_payload_field(path: str, schema: object, *, is_required: bool = False)
     return PayloadField(path, is_required, keywords)
 
 
-def _schema_keyword_value(schema: object, keyword: str, kind: type[T]) -> T:
+def _schema_keyword_value[T](schema: object, keyword: str, kind: type[T]) -> T:
     """Return a schema keyword's value, or an empty ``kind`` if it is missing or of another type."""
     value = schema.get(keyword) if isinstance(schema, dict) else None
     return value if isinstance(value, kind) else kind()

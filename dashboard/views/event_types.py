@@ -1,7 +1,5 @@
 """``/event-types``: the catalogue. Form URLs contain ``~``, so they cannot collide with a type."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Final

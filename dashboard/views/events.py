@@ -1,7 +1,5 @@
 """``/events``: the portal's log, each event's page, and the form that publishes one."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from functools import partial
@@ -185,7 +183,7 @@ def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noq
         refs = events.read_decrypted_refs(
             current_request_connection(), process_services().keyring, context["event"].id
         )
-    except (KeyUnavailableError, UndecryptableError):
+    except KeyUnavailableError, UndecryptableError:
         refs = None
     finding = events.read_payload_check_failure(current_request_connection(), context["event"].id)
     if source := source_name_from_event_host(context["event"].node):

@@ -1,7 +1,5 @@
 """``/holds``: stopping the sending of event types, and releasing it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flask import Blueprint, Response, request, url_for

@@ -1,7 +1,5 @@
 """``/incidents``: the list, each incident's page, and the buttons that send or discard."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """``/live``: server-sent events that prompt an open page to refresh."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

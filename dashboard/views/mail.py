@@ -1,7 +1,5 @@
 """E-mail: what has not been sent, a test message with its result, and the portal's tick."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``/nodes``: the databases of a fleet, and the banner that lists unreachable nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

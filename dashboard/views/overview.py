@@ -1,7 +1,5 @@
 """``/overview``: system status, key metrics, charts and open alerts."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

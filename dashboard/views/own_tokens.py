@@ -1,7 +1,5 @@
 """``/portal/tokens``: the API tokens that a customer makes for itself."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

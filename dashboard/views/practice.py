@@ -1,7 +1,5 @@
 """``/practice``: subscribing the practice receiver of ``fencepost up``, and telling it to fail."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from flask import Blueprint, abort, request, url_for

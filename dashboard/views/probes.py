@@ -1,7 +1,5 @@
 """Health checks for load balancers and uptime checkers, and metrics for Prometheus."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -146,7 +144,7 @@ def _read_stoppage() -> Stoppage | None:
             found = fleet.run_on_each_node(
                 lambda: DatabaseStatus(current_request_connection()).stoppage
             )
-    except (FencepostError, psycopg.Error):
+    except FencepostError, psycopg.Error:
         return "database"
     return "database" if fleet.sorted_omitted_node_names() else next(filter(None, found), None)
 

@@ -1,7 +1,5 @@
 """``/replays``: drafting, confirming and following a bulk replay or a backfill."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """``/search``: leads to the one thing that a text names, or else to the log."""
 
-from __future__ import annotations
-
 from flask import Blueprint, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 

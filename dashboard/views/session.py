@@ -1,7 +1,5 @@
 """``/login`` and ``/logout``: by password, one-time link or single sign-on."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

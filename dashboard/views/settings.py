@@ -1,7 +1,5 @@
 """``/settings``: display preferences, password, sessions and key ids."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flask import Blueprint, Response, g, request, url_for

@@ -1,7 +1,5 @@
 """``/sources``: the databases whose outboxes are relayed, and the rows that were refused."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, Final, Literal
 

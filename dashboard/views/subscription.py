@@ -1,7 +1,5 @@
 """``/subscriptions/<id>``: one subscription's page, and the result of its test."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The forms that add, change and test a subscription."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """``/subscriptions``: the operators' list of subscriptions, and the portal's list of endpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """``/tenants``: the list, each tenant's page, and the forms that change it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``/settings/tokens``: API tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Roles, token scopes and user names."""
 
-from __future__ import annotations
-
 import unicodedata
 from typing import Final
 

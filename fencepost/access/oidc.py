@@ -4,8 +4,6 @@ Import this module only if a provider is configured, since Authlib is large. Log
 each one reads the provider's metadata and keys again, and key rotation needs no cache to expire.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -173,7 +171,7 @@ def _connect_to_provider(settings: Settings) -> Iterator[_OidcClient]:
         hint = _BAD_CLIENT_CREDENTIALS_HINT if "_client" in str(error.error) else ""
         message = f"it answered with an error ({_describe_oauth_error(error, settings)}){hint}"
         raise ProviderError(message) from None
-    except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
+    except ValueError, LookupError, TypeError, AttributeError, OverflowError:
         raise ProviderError("its answer is not OpenID Connect; check the issuer URL") from None
     except OSError as error:  # the ``requests`` library's exceptions are OSErrors too
         raise ProviderError(_describe_request_error(error)) from None

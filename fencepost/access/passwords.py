@@ -1,7 +1,5 @@
 """Hashes and checks passwords, with argon2id."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Iterator
@@ -57,7 +55,7 @@ def password_matches(password: str, password_hash: str | None) -> bool:
     with _limit_concurrent_hashing():
         try:
             _PASSWORD_HASHER.verify(password_hash or decoy, candidate)
-        except (VerificationError, InvalidHashError):
+        except VerificationError, InvalidHashError:
             return False
     return not too_long and password_hash is not None
 

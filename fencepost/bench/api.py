@@ -3,8 +3,6 @@
 They set up Fencepost through its command line and API, so they can also measure another release.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ The first line on stdin is its configuration. Each further line is an order for 
 commits, whose timings are printed as one line on stdout.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import sys

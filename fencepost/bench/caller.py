@@ -3,8 +3,6 @@
 It shares the CPU with what it measures, so it uses bare sockets on one thread.
 """
 
-from __future__ import annotations
-
 import re
 import selectors
 import socket

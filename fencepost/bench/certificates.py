@@ -1,7 +1,5 @@
 """Certificates for the benchmark's receivers: a root, an intermediate and leaves, as on the web."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Moves the clocks of a benchmark's own database and of one worker together."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

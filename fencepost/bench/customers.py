@@ -1,7 +1,5 @@
 """The customers of a benchmark: a tenant, a subscription and a host for each."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The benchmark's temporary database and the processes that run against it."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A proxy that makes the benchmark's database seem far away."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import socketserver

@@ -4,8 +4,6 @@ It is run by path, and shares the CPU with what is measured, so it uses bare soc
 The first line on stdin is its configuration. Each further line asks for a report on stdout.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import json
@@ -16,7 +14,7 @@ import socket
 import ssl
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -60,7 +58,7 @@ class MultiHostReceiver:
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     peers: set[AcceptedConnection] = field(default_factory=set)
     responses: list[tuple[float, int, AcceptedConnection, bytes]] = field(default_factory=list)
-    order: itertools.count[int] = field(default_factory=itertools.count)
+    order: Iterator[int] = field(default_factory=itertools.count)
     # The time from each event's publication to its first webhook, by event number.
     delays_ms: dict[int, float] = field(default_factory=dict)
     first_at: float = 0.0
@@ -117,7 +115,7 @@ class MultiHostReceiver:
                 peer.sock.do_handshake()
                 peer.in_handshake = False
             data = peer.sock.recv(65_536)
-        except (ssl.SSLWantReadError, BlockingIOError):
+        except ssl.SSLWantReadError, BlockingIOError:
             return
         except OSError:
             data = b""

@@ -11,8 +11,6 @@ after a later vacuum. With ``--aged``, each vacuum also reads the indexes of the
 expire, which overstates that stage.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

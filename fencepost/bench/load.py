@@ -1,7 +1,5 @@
 """Creates the benchmark's subscriptions and events."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What the benchmark runs on, and the CPU time and memory of its processes."""
 
-from __future__ import annotations
-
 import os
 import platform
 import ssl

@@ -1,7 +1,5 @@
 """Runs the parts of the benchmark, sampling CPU time and memory along the way."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -10,8 +10,6 @@ understates three costs, for any release:
 - Checkpoints and autovacuum keep real time, so the WAL has fewer full pages.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

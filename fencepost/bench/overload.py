@@ -4,8 +4,6 @@ Events are encrypted beforehand and inserted in batches. Otherwise publishing wo
 the workers, which does not happen when producers run on their own machines.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping

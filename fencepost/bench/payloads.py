@@ -1,7 +1,5 @@
 """The benchmark's payloads: generated ones, or those of a file."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import gzip
@@ -129,7 +127,7 @@ def _parse_line(line: str) -> str:
             value = value["payload"]
         payload = json.dumps(value, ensure_ascii=False, allow_nan=False)
         size = len(payload.encode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise PayloadFileError("is not JSON; write one payload a line, as `jq -c` does") from None
     if size > MAX_PAYLOAD_BYTES:
         raise PayloadFileError(too_large)

@@ -1,7 +1,5 @@
 """The producer process: publishes a plan's events at full speed or at a fixed rate."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

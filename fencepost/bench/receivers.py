@@ -1,7 +1,5 @@
 """The benchmark's receivers: nginx if it is installed, otherwise ``responder``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The benchmark part that publishes like ``transaction``, but to an outbox on a second server."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -3,8 +3,6 @@
 It is run by path so that it imports nothing from Fencepost.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

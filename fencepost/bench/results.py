@@ -1,7 +1,5 @@
 """The benchmark's results, and how they are read from samples and the trail."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable, Mapping, Sequence

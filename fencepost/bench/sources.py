@@ -1,7 +1,5 @@
 """The relay benchmark's extremes: a backlog, many kept rows, and many sources."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

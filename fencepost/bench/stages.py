@@ -5,8 +5,6 @@ and all else on the server. PostgreSQL's CPU needs a server on the same host, an
 needs PostgreSQL 18.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

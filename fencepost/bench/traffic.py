@@ -3,8 +3,6 @@
 Like ``api``, they use only the command line and the API, so they can also measure another release.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Mapping

@@ -3,8 +3,6 @@
 Like ``traffic``, it uses only public interfaces, so it can also measure another release.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """The event catalogue's entries, and their validation."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """Generates an example payload that is valid against a JSON Schema."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -5,8 +5,6 @@ So work runs in this process only if ``schema_costs`` proves it cheap, and other
 process under limits. The validator is optional, and imported on first use.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from functools import cached_property, lru_cache
@@ -79,7 +77,7 @@ class PayloadSchema:
             seconds = _QUICK_CHECK_SHARE * _time_limit_for(payload)
             job = CheckerJob("decide", self._digest, seconds, exact=False)
             return self._run_in_child(job, payload).value is True
-        except (InvalidJsonError, SchemaTooCostlyError):
+        except InvalidJsonError, SchemaTooCostlyError:
             return False
 
     def is_valid(self, document: object) -> bool:
@@ -109,7 +107,7 @@ class PayloadSchema:
         job = CheckerJob("explain", self._digest, seconds, may_quote_keys=may_quote_keys)
         try:
             return self._run_in_child(job, payload).value or _UNEXPLAINED_VIOLATION
-        except (CheckerUnavailableError, SchemaTooCostlyError):
+        except CheckerUnavailableError, SchemaTooCostlyError:
             return _UNEXPLAINED_VIOLATION
 
     @cached_property
@@ -146,7 +144,7 @@ def compile_schema(schema: object) -> PayloadSchema:
     """Return a compiled schema, or raise InvalidInputError. A ``$ref`` reads no URL or file."""
     try:
         compiled = PayloadSchema(json.dumps(schema))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise InvalidInputError("schema", "schema must be JSON, and not nested deeply") from None
     compiled.compile()
     return compiled

@@ -1,7 +1,5 @@
 """The child processes that compile JSON Schemas and check payloads under limits, and their pool."""
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -5,8 +5,6 @@ about 25 ns. Whatever has no known bound, such as recursion, weighs infinitely m
 is too high costs only a round trip to a child process, so every guess errs on that side.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -67,7 +65,7 @@ class SchemaCost:
         weigher = _SchemaWeigher(schema, max_depth=_MAX_SIZE_TIMES_DEPTH // len(text))
         try:
             self._weight = weigher.weigh(schema)
-        except (_UnboundedError, RecursionError):
+        except _UnboundedError, RecursionError:
             self._weight = math.inf
         self._has_unions = weigher.has_unions
 

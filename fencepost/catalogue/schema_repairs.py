@@ -3,8 +3,6 @@
 A schema is repaired before it is stored, so that producers and workers of any version can use it.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

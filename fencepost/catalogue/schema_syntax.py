@@ -1,7 +1,5 @@
 """Where a JSON Schema keeps its subschemas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

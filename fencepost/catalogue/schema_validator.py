@@ -3,8 +3,6 @@
 Use ``json_schemas`` instead, except in a child process that has such limits.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

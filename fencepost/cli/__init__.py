@@ -1,7 +1,5 @@
 """The command line: ``fencepost COMMAND``."""
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

@@ -1,7 +1,5 @@
 """``fencepost bench``: options and report. The measuring is done in ``fencepost.bench``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import asdict, replace

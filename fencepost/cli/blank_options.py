@@ -1,7 +1,5 @@
 """Refuses blank option values, so that ``--from "$UNSET"`` cannot silently drop a list filter."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

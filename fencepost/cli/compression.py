@@ -1,7 +1,5 @@
 """``fencepost compression``: choose whether payloads are compressed before they are encrypted."""
 
-from __future__ import annotations
-
 import click
 
 from fencepost.cli.root import GroupWithExamples

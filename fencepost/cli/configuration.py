@@ -1,7 +1,5 @@
 """``fencepost apply`` and ``fencepost export``: the configuration as a YAML file."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from pathlib import Path

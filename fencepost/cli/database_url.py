@@ -1,7 +1,5 @@
 """``fencepost database-url``: print the URL that an application connects to for publishing."""
 
-from __future__ import annotations
-
 from urllib.parse import quote, urlencode
 
 import click

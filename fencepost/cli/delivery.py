@@ -1,7 +1,5 @@
 """``fencepost delivery`` and ``search``: find, inspect, replay and discard single deliveries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 from uuid import UUID

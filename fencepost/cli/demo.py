@@ -1,7 +1,5 @@
 """``fencepost demo``: ``fencepost up`` with invented customers, history and live traffic."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from functools import partial

@@ -1,13 +1,11 @@
 """``fencepost dlq``: list dead letters, and replay or discard them in bulk. Also backfills."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -42,7 +40,6 @@ from fencepost.models import BulkAction, Discard, Replay
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.sending import bulk
 
-BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 _DEFAULT_AUDIT_REASON: Final = "from the command line"
 _UNIX_EPOCH: Final = "1970-01-01T00:00Z"
 _PROGRESS_POLL_SECONDS: Final = 0.25
@@ -58,7 +55,7 @@ _bulk_action_options = combine_options(
 )
 
 
-def _confirm_and_start_action(
+def _confirm_and_start_action[BulkActionT: BulkAction](
     db: Session,
     draft: Callable[[], BulkActionT],
     describe: Callable[[BulkActionT], str],
@@ -89,7 +86,7 @@ def _confirm_and_start_action(
         require_typed_confirmation(
             f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then"
         )
-    except (click.ClickException, click.Abort):
+    except click.ClickException, click.Abort:
         ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
     asked = {"confirm": count}
@@ -329,7 +326,7 @@ def _show_replay_progress(db: Session, started: Replay) -> Replay:
     return _raise_if_action_failed(action)
 
 
-def _raise_if_action_failed(action: BulkActionT) -> BulkActionT:
+def _raise_if_action_failed[BulkActionT: BulkAction](action: BulkActionT) -> BulkActionT:
     """Return the bulk action, or raise if it failed or one of its nodes is unreachable."""
     name = bulk.action_kind_and_id(action)
     if action.state == "FAILED":

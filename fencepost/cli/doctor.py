@@ -1,7 +1,5 @@
 """``fencepost doctor``: read-only checks of an installation, each with a suggested fix."""
 
-from __future__ import annotations
-
 import click
 
 from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples

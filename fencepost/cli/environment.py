@@ -1,7 +1,5 @@
 """``fencepost environment``: say whether a database is the original or a copy."""
 
-from __future__ import annotations
-
 import click
 
 from fencepost.cli.root import GroupWithExamples

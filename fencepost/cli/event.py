@@ -1,7 +1,5 @@
 """``fencepost event``: inspect events and erase their payloads."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import click

@@ -1,7 +1,5 @@
 """``fencepost event-type``: import, inspect and change the event catalogue."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
 from pathlib import Path

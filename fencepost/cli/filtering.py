@@ -1,7 +1,5 @@
 """Filter options and paginated output, shared by ``delivery`` and ``dlq``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, timedelta
 from functools import partial

@@ -1,7 +1,5 @@
 """Formats the health of subscriptions and tenants for the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fencepost.health.diagnosis import DOWN_NOTE, HealthDiagnosis

@@ -1,7 +1,5 @@
 """``fencepost hold``: stop the sending of some event types, or of all, and release it."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import click

@@ -1,7 +1,5 @@
 """``fencepost user`` and ``fencepost token``: dashboard users and API tokens."""
 
-from __future__ import annotations
-
 import sys
 from operator import attrgetter
 

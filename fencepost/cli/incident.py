@@ -1,7 +1,5 @@
 """``fencepost incident``: list and show incidents, and send their undelivered events."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import click

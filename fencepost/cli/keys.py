@@ -1,7 +1,5 @@
 """``fencepost keys``: generate, list and rotate encryption keys."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Final
 

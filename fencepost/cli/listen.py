@@ -1,7 +1,5 @@
 """``fencepost listen``: forwards new events to a developer's machine, through the HTTP API."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

@@ -1,7 +1,5 @@
 """``fencepost mail``: send a test e-mail through a worker and its mail server."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """``fencepost migrate``: create or upgrade the schema."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import click

@@ -1,7 +1,5 @@
 """``fencepost node``: grow one database into a fleet."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, fields
 from functools import partial
 

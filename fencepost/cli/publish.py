@@ -1,7 +1,5 @@
 """``fencepost publish``: publish an event, or a batch of them."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

@@ -1,7 +1,5 @@
 """``fencepost replay``: list, pause, resume and cancel bulk replays and backfills."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import click

@@ -1,7 +1,5 @@
 """The root command group: lazy loading, help with examples, and error reporting."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import sys

@@ -1,7 +1,5 @@
 """``fencepost worker`` and ``dashboard``, and the systemd ``units`` that run them."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A command's settings and connections: the ``OperationContext`` that it passes to operations."""
 
-from __future__ import annotations
-
 import getpass
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -15,7 +13,7 @@ from contextlib import (
 )
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg import Connection
@@ -43,8 +41,6 @@ from fencepost.store.connections import (
 )
 from fencepost.store.fleet import Fleet, Node, edits, read_fleet, tenant_home_and_former_nodes
 from fencepost.store.fleet.asking import connect_to_nodes
-
-ResultT = TypeVar("ResultT")
 
 
 class DeliberateRollbackError(Exception):
@@ -154,7 +150,7 @@ class Session(OperationContext):
             return tenant_home_and_former_nodes(self.conn, self.fleet, tenant)
         return self._selected_nodes or self.fleet.nodes
 
-    def run_on_each_node(
+    def run_on_each_node[ResultT](
         self, work: Callable[[Connection[Any]], ResultT], among: Sequence[Node] | None = None
     ) -> list[ResultT]:
         among = self.nodes_to_query() if among is None else among
@@ -281,5 +277,5 @@ def audit_actor_name() -> str:
     """Return the current user's name for the audit log."""
     try:
         return f"cli {getpass.getuser()}"
-    except (KeyError, OSError):  # in a container, the user id may have no name
+    except KeyError, OSError:  # in a container, the user id may have no name
         return f"cli {os.getuid()}"

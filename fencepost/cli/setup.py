@@ -1,7 +1,5 @@
 """``fencepost setup``: from a machine with systemd to a running service."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import TextIO

@@ -1,7 +1,5 @@
 """``fencepost source``: the databases whose outbox tables are relayed, and their refused rows."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sys
@@ -278,7 +276,7 @@ def reveal(name: str, row_id: UUID) -> None:
 def _parse_json_or_keep_text(text: str | None) -> object:
     try:
         return text and json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

@@ -1,7 +1,5 @@
 """``fencepost stats``: counts and latency percentiles for a time range."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

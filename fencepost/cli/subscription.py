@@ -1,7 +1,5 @@
 """``fencepost subscription``: manage subscriptions and their signing secrets."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -228,7 +226,7 @@ def _apply_clear_option(fields: dict[str, Any], name: str) -> None:
 def _read_secrets(db: Session, sub: Subscription) -> SubscriptionSecrets | None:
     try:
         return read_subscription_secrets(db.conn, db.endpoint_keyring, sub.id)
-    except (KeyUnavailableError, UndecryptableError):  # an edit may replace just these
+    except KeyUnavailableError, UndecryptableError:  # an edit may replace just these
         return None
 
 

@@ -1,7 +1,5 @@
 """The options that set a subscription's fields, and warnings about their values."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -12,7 +10,7 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.session import Session
-from fencepost.cli.terminal import CallableT, combine_options, print_to_stderr
+from fencepost.cli.terminal import combine_options, print_to_stderr
 from fencepost.errors import NodeUnreachableError, SettingsError
 from fencepost.files import read_all_within_limit
 from fencepost.settings.table import decode_text_file
@@ -122,7 +120,9 @@ def _parse_name_value_pairs(
     return parameters or None
 
 
-def _make_file_and_env_options(flag: str, description: str) -> Callable[[CallableT], CallableT]:
+def _make_file_and_env_options[CallableT: Callable[..., Any]](
+    flag: str, description: str
+) -> Callable[[CallableT], CallableT]:
     return combine_options(
         click.option(
             f"{flag}-file",
@@ -139,7 +139,9 @@ def _make_file_and_env_options(flag: str, description: str) -> Callable[[Callabl
     )
 
 
-def _make_field_option(option: OptionDefinition) -> Callable[[CallableT], CallableT]:
+def _make_field_option[CallableT: Callable[..., Any]](
+    option: OptionDefinition,
+) -> Callable[[CallableT], CallableT]:
     kind = option.kind
     flag = option.flag
     match kind:

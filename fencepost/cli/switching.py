@@ -1,7 +1,5 @@
 """``fencepost import``: another sender's endpoints, as a file for ``fencepost apply``."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """``fencepost tenant``: inspect, limit, pause, move and remove tenants."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Shared options, output, prompts and progress bars. Output is plain text when piped."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import sys
@@ -9,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -21,7 +19,6 @@ from fencepost.text import (
     warn_of_lookalike_tenant,
 )
 
-CallableT = TypeVar("CallableT", bound=Callable[..., Any])
 # A progress callback; takes the number of items done so far.
 ProgressCallback = Callable[[int], None]
 
@@ -31,7 +28,9 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON."
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
-def tenant_option(help_text: str) -> Callable[[CallableT], CallableT]:
+def tenant_option[CallableT: Callable[..., Any]](
+    help_text: str,
+) -> Callable[[CallableT], CallableT]:
     """Return a ``--tenant`` option that may be given only once. Click would keep the last value."""
 
     def require_single_value(
@@ -46,7 +45,9 @@ def tenant_option(help_text: str) -> Callable[[CallableT], CallableT]:
     )
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[CallableT], CallableT]:
+def combine_options[CallableT: Callable[..., Any]](
+    *options: Callable[[Any], Any],
+) -> Callable[[CallableT], CallableT]:
     """Combine option decorators into one, keeping their order in the help."""
 
     def apply_options(command: CallableT) -> CallableT:

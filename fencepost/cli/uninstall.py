@@ -1,7 +1,5 @@
 """``fencepost uninstall``: remove Fencepost from the database."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``fencepost up``: the database, the dashboard and a worker together."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """``fencepost verify``: check the stored data against the invariants."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """The ``--waiting`` option of ``resume``: send or discard the deliveries held during a pause."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from datetime import datetime

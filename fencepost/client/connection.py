@@ -1,7 +1,5 @@
 """The client's HTTP layer: timeouts, safe retries and errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -12,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 from random import SystemRandom
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import quote, urlsplit
 
 import requests
@@ -26,8 +24,6 @@ from fencepost.events import JSON_CONTENT_TYPE, encode_payload, id_as_text, with
 from fencepost.ids import uuid7
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrustAdapter
-
-ResponseT = TypeVar("ResponseT")
 
 API_PATH_PREFIX: Final = "/api/v1"
 
@@ -129,7 +125,9 @@ class ApiConnection:
     # In the methods below, ``_shape`` only gives the result its static type. Responses are not
     # validated, because newer servers return more fields and older servers fewer.
 
-    def get(self, _shape: type[ResponseT], *segments: object, **params: object) -> ResponseT:
+    def get[ResponseT](
+        self, _shape: type[ResponseT], *segments: object, **params: object
+    ) -> ResponseT:
         """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""
         for name, value in params.items():
             # requests would drop an empty list, which would silently remove that list filter.
@@ -141,7 +139,9 @@ class ApiConnection:
             self.send_with_retries("GET", _build_api_path(segments), params=params).json(),
         )
 
-    def post(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
+    def post[ResponseT](
+        self, _shape: type[ResponseT], *segments: object, **fields: object
+    ) -> ResponseT:
         """POST the fields that are not None. A response without a body gives an empty object."""
         response = self.send_with_retries(
             "POST", _build_api_path(segments), **_post_body_and_headers(fields)
@@ -150,14 +150,18 @@ class ApiConnection:
             "ResponseT", {} if response.status_code == HTTPStatus.NO_CONTENT else response.json()
         )
 
-    def create(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
+    def create[ResponseT](
+        self, _shape: type[ResponseT], *segments: object, **fields: object
+    ) -> ResponseT:
         """Like ``post``, but also retry after a lost response, using the idempotency key."""
         response = self.send_with_retries(
             "POST", _build_api_path(segments), is_creating=True, **_post_body_and_headers(fields)
         )
         return cast("ResponseT", response.json())
 
-    def patch(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
+    def patch[ResponseT](
+        self, _shape: type[ResponseT], *segments: object, **fields: object
+    ) -> ResponseT:
         """PATCH the fields. None resets a field to its default."""
         return cast(
             "ResponseT",
@@ -170,7 +174,7 @@ class ApiConnection:
         """DELETE a resource."""
         self.send_with_retries("DELETE", _build_api_path(segments))
 
-    def list(
+    def list[ResponseT](
         self, _shape: type[ResponseT], *segments: object, **params: object
     ) -> Iterator[ResponseT]:
         """Iterate over all pages of a list."""
@@ -336,7 +340,7 @@ def error_from_response(response: Response) -> ApiError:
             line=problem.get("line"),
             request_id=problem.get("request_id"),
         )
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return kind(response.status_code, "http_error", response.reason or "no reason was given")
 
 

@@ -1,7 +1,5 @@
 """The ``Fencepost`` client class."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -227,7 +225,7 @@ class Fencepost:
     def _is_health_check_ok(self, path: str) -> bool:
         try:
             return self._api.send_with_retries("GET", path).ok
-        except (NoAnswerError, UnavailableError):
+        except NoAnswerError, UnavailableError:
             return False
 
 

@@ -3,13 +3,11 @@
 Repeating a call with the same ``idempotency_key`` within a day returns the first call's result.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Final, TypeAlias, Unpack
+from typing import Final, Unpack
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -29,8 +27,8 @@ from fencepost.shapes import (
 )
 from fencepost.text import quote_tenant_for_url_path
 
-ResourceId: TypeAlias = UUID | str
-TimeRangeBound: TypeAlias = datetime | timedelta | str | None
+type ResourceId = UUID | str
+type TimeRangeBound = datetime | timedelta | str | None
 """One end of a time range: a time, a duration before now, or a string in the API's format."""
 
 _FINISHED_REPLAY_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})

@@ -1,7 +1,5 @@
 """Reads from Svix's HTTP API, for ``fencepost import svix``. It never writes to Svix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Libraries are recognised by the modules of their classes, so only psycopg has to be installed.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

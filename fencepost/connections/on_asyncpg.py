@@ -4,8 +4,6 @@ Our statements use the connection's own statement cache, so an application that 
 statements off for a pooler turns them off for us too.
 """
 
-from __future__ import annotations
-
 from pathlib import PurePath
 
 from psycopg.conninfo import make_conninfo

@@ -1,7 +1,5 @@
 """Adapter for Django's connections, on psycopg or psycopg2."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -4,11 +4,9 @@ Statements are not prepared, because behind a pooler the next transaction may ge
 server connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import psycopg
 from psycopg.abc import Buffer
@@ -24,7 +22,7 @@ from fencepost.connections.statements import (
 )
 from fencepost.errors import NotInTransactionError
 
-_SyncOrAsyncConnection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
+type _SyncOrAsyncConnection = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
 
 
 def join_transaction(

@@ -1,7 +1,5 @@
 """Adapter for psycopg2 connections."""
 
-from __future__ import annotations
-
 from psycopg.conninfo import make_conninfo
 from psycopg.pq import Conninfo, TransactionStatus
 

@@ -4,8 +4,6 @@ Statements go through SQLAlchemy and never straight to its driver, because on as
 sends BEGIN only with the first statement that it runs itself.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from fencepost.connections import session_routing

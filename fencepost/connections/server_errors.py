@@ -1,7 +1,5 @@
 """Extracts PostgreSQL's error from the exceptions of the supported libraries."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from fencepost.errors import WrongNodeError

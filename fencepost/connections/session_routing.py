@@ -7,8 +7,6 @@ SQLAlchemy has no public API for a session's open connections or for where a flu
 module uses a few private fields.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress

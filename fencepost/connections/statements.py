@@ -4,46 +4,43 @@ psycopg2 and asyncpg get every parameter as text, so the adapters or codecs that
 registered do not matter. A statement must therefore cast each parameter that is not text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from datetime import timedelta
 from functools import cache
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, cast
 
-AnyConnection: TypeAlias = Any  # untyped, since the connection's library may not be installed
-NamedSqlParameters: TypeAlias = Mapping[str, object]
-ResultRows: TypeAlias = Sequence[Sequence[Any]]
-StatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], ResultRows]
-AsyncStatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], Awaitable[ResultRows]]
-_ResultT = TypeVar("_ResultT")
-StatementGenerator: TypeAlias = Generator[tuple[str, NamedSqlParameters], ResultRows, _ResultT]
+type AnyConnection = Any  # untyped, since the connection's library may not be installed
+type NamedSqlParameters = Mapping[str, object]
+type ResultRows = Sequence[Sequence[Any]]
+type StatementRunner = Callable[[str, NamedSqlParameters], ResultRows]
+type AsyncStatementRunner = Callable[[str, NamedSqlParameters], Awaitable[ResultRows]]
+type StatementGenerator[ResultT] = Generator[tuple[str, NamedSqlParameters], ResultRows, ResultT]
 """A generator that yields statements and receives their rows, so sync and async code share it."""
 
 _PSYCOPG_PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
 
-def run_statements(steps: StatementGenerator[_ResultT], run: StatementRunner) -> _ResultT:
+def run_statements[ResultT](steps: StatementGenerator[ResultT], run: StatementRunner) -> ResultT:
     """Run the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)
         while True:
             call = steps.send(run(*call))
     except StopIteration as end:
-        return cast("_ResultT", end.value)
+        return cast("ResultT", end.value)
 
 
-async def run_statements_async(
-    steps: StatementGenerator[_ResultT], run: AsyncStatementRunner
-) -> _ResultT:
+async def run_statements_async[ResultT](
+    steps: StatementGenerator[ResultT], run: AsyncStatementRunner
+) -> ResultT:
     """Await the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)
         while True:
             call = steps.send(await run(*call))
     except StopIteration as end:
-        return cast("_ResultT", end.value)
+        return cast("ResultT", end.value)
 
 
 def translate_for_psycopg2(

@@ -1,17 +1,14 @@
 """Combining the per-node portions of a bulk action into one action for the whole fleet."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
 
-BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 _COUNT_FIELDS_BY_ACTION_KIND: Final = {
     "replay": ("skipped", "already_delivered", "requeued", "delivered", "failed", "passed_on"),
     "discard": ("skipped", "discarded"),
@@ -20,7 +17,7 @@ _STATE_PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED
 """The combined action has the first of these states that any portion is in."""
 
 
-def merge_into_fleet_action(
+def merge_into_fleet_action[BulkActionT: BulkAction](
     portions_by_node: Mapping[str, BulkActionT], fleet: Container[str]
 ) -> BulkActionT:
     """Combine the portions of the nodes that responded. ``fleet`` has the names of all nodes.
@@ -49,7 +46,7 @@ def merge_into_fleet_action(
     )
 
 
-def _portions_with_deliveries(
+def _portions_with_deliveries[BulkActionT: BulkAction](
     portions_by_node: Mapping[str, BulkActionT],
     counts: Mapping[str, int | None],
     fleet: Container[str],
@@ -65,7 +62,7 @@ def _portions_with_deliveries(
     return {name: portions_by_node.get(name) for name in sorted(node_names or portions_by_node)}
 
 
-def _fleet_wide_action_state(
+def _fleet_wide_action_state[BulkActionT: BulkAction](
     portions: Iterable[BulkActionT | None], parts: Sequence[BulkActionT]
 ) -> str:
     states = {each.state if each else "UNKNOWN" for each in portions}
@@ -74,7 +71,7 @@ def _fleet_wide_action_state(
     return min(states, key=_STATE_PRECEDENCE.index)
 
 
-def _combine_portion_fields(parts: Sequence[BulkActionT]) -> BulkActionT:
+def _combine_portion_fields[BulkActionT: BulkAction](parts: Sequence[BulkActionT]) -> BulkActionT:
     """Return a portion whose counts, filters and times are combined from all portions."""
     # Take the other fields from a started portion that has ``reason`` set: a tenant can read the
     # reason given for a bulk action only on the node that wrote its start to the audit log.

@@ -1,7 +1,5 @@
 """The content codings of a response's body that we can read."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

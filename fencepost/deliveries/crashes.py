@@ -4,8 +4,6 @@ An expiry costs no attempt. Most crashes have nothing to do with the deliveries 
 held, so a delivery is delayed, and finally dead-lettered, only after many crashes in a row.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from random import Random
 from typing import Final

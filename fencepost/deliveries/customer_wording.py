@@ -1,7 +1,5 @@
 """Describes a delivery in words for customers. The module ``explanation`` does so for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from http import HTTPStatus

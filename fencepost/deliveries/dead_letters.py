@@ -1,7 +1,5 @@
 """Dead letters grouped by subscription, error class and HTTP status, or by event type."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

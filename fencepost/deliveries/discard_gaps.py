@@ -1,7 +1,5 @@
 """Finds the discards of unsent events that would not stop their events after a release."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Human-readable text about a delivery, shared by the dashboard, the API and the CLI."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Filters for deliveries and the audit log."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -10,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Literal, get_args
 from uuid import UUID
 
 from fencepost.deliveries.pagination import KeysetPosition
@@ -24,8 +22,8 @@ from fencepost.text import check_single_line_text
 
 AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
 
-AuditOutcome: TypeAlias = Literal["done", "denied", "refused"]
-AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome)
+type AuditOutcome = Literal["done", "denied", "refused"]
+AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome.__value__)
 
 COUNT_STATISTIC_NAMES: Final = ("delivered", "failed", "dead", "replayed", "retried", "expired")
 BACKLOG_STATISTIC_NAME: Final = "backlog"
@@ -44,7 +42,6 @@ MAX_INTEGER_FILTER_VALUE: Final = 2**31 - 1
 MAX_SEARCH_TEXT_LENGTH: Final = 200
 MAX_VALUES_PER_FILTER: Final = 100  # how often one query parameter may be repeated
 
-ParsedT = TypeVar("ParsedT")
 
 _UUID_REGEX: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 RELATIVE_TIME_PATTERN: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
@@ -323,7 +320,7 @@ def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
     )
 
 
-def _parse_choice(choices: Collection[ParsedT], name: str, text: str) -> ParsedT:
+def _parse_choice[ParsedT](choices: Collection[ParsedT], name: str, text: str) -> ParsedT:
     chosen = next((each for each in choices if each == text), None)
     return _parsed_value_or_raise(name, chosen, f"one of {' '.join(map(str, choices))}")
 
@@ -374,7 +371,7 @@ def parse_time_bound(name: str, text: str | None) -> datetime | timedelta | None
         # OverflowError comes from converting a time on 0001-01-01 or 9999-12-31 to UTC.
         at = datetime.fromisoformat(_OFFSET_PLUS_AS_SPACE_REGEX.sub(r"\1+\2", text))
         at = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         at = None
     if at is None or at.year < _MIN_TIME_BOUND_YEAR:
         raise InvalidInputError(
@@ -427,13 +424,13 @@ def parse_0_or_1_as_bool(name: str, text: str | None) -> bool | None:
     return _parsed_value_or_raise(name, {"0": False, "1": True}.get(text), "0 or 1")
 
 
-def _parsed_value_or_raise(name: str, parsed: ParsedT | None, expected: str) -> ParsedT:
+def _parsed_value_or_raise[ParsedT](name: str, parsed: ParsedT | None, expected: str) -> ParsedT:
     if parsed is None:
         raise InvalidInputError(name, f"{name} must be {expected}")
     return parsed
 
 
-def _parse_sorted_unique(
+def _parse_sorted_unique[ParsedT](
     texts: Iterable[str], parse: Callable[[str], ParsedT]
 ) -> tuple[ParsedT, ...]:
     """Parse, deduplicate and sort, so that equivalent filters compare equal."""

@@ -1,7 +1,5 @@
 """A hold stops the sending of some event types, or of all, until somebody releases it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -3,8 +3,6 @@
 A credential is found in any letter case, escaped as in JSON, a URL or HTML, and in pieces.
 """
 
-from __future__ import annotations
-
 import base64
 import html
 import re

@@ -1,15 +1,13 @@
 """Merging the pages that the nodes of a fleet return for the same cursor."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fencepost.deliveries.pagination import KeysetPosition, Page, RowT
+from fencepost.deliveries.pagination import KeysetPosition, Page
 
 
-def merge_node_pages(
+def merge_node_pages[RowT](
     pages: Sequence[Page[RowT]],
     position: Callable[[RowT], KeysetPosition],
     *,
@@ -33,11 +31,11 @@ def merge_node_pages(
     return _merge_pages_forward(pages, position, limit, is_descending=not is_oldest_first)
 
 
-def _reverse_page(page: Page[RowT]) -> Page[RowT]:
+def _reverse_page[RowT](page: Page[RowT]) -> Page[RowT]:
     return Page(page.rows[::-1], page.prev, page.next)
 
 
-def _merge_pages_forward(
+def _merge_pages_forward[RowT](
     pages: Sequence[Page[RowT]],
     position: Callable[[RowT], KeysetPosition],
     limit: int,

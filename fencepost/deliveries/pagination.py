@@ -1,7 +1,5 @@
 """Pages of a list, and the signed cursors that lead from one to the next."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac
@@ -10,12 +8,11 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final, Generic, TypeVar
+from typing import Final
 from uuid import UUID
 
 from fencepost.errors import InvalidInputError
 
-RowT = TypeVar("RowT")
 _CURSOR_MAC_BYTES: Final = 16
 _MAX_CURSOR_LENGTH: Final = 800  # characters; enough for a cursor holding the longest tenant id
 
@@ -29,7 +26,7 @@ class KeysetPosition:
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[RowT]):
+class Page[RowT]:
     """One page of a list. Pass ``next`` as ``after``, or ``prev`` as ``before``, to get another."""
 
     rows: Sequence[RowT]

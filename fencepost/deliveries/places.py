@@ -1,7 +1,5 @@
 """The places of an endpoint's account. Each event that was meant for it is in exactly one."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from enum import StrEnum
 from typing import Final, NamedTuple

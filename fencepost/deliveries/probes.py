@@ -1,7 +1,5 @@
 """Chooses the delivery with which an endpoint that is down is probed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final, NamedTuple

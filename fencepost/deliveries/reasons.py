@@ -4,8 +4,6 @@ Pages, health, metrics, alerts and ``fencepost doctor`` all read this table. A w
 or refuses deliveries for a new reason needs a row here, and nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Whether and when to retry: response classification, back-off, presets and Retry-After."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The delivery state machine: states, trail facts and the table of legal transitions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

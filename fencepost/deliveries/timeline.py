@@ -1,7 +1,5 @@
 """Splits a delivery's trail into time segments, by rules that the statistics share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

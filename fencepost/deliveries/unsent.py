@@ -1,7 +1,5 @@
 """A discard of unsent events selects by type and time of publishing, wherever the events wait."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The generated history and the live receivers both use this module, so that they behave alike.
 """
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect
 from collections.abc import Iterator, Mapping

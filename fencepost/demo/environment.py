@@ -1,7 +1,5 @@
 """The settings and ports of the demo's processes."""
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Final

@@ -3,8 +3,6 @@
 Their producer and their worker are named ``generated``. Payloads are real, so they can be replayed.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The demo's real traffic, with a retry, a frozen worker and an outage."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Generator
@@ -69,7 +67,7 @@ class LiveDemo:
         self._first_worker_ids: set[str] | None = None
         self._connections: dict[DatabaseRole, Connection[Any]] = {}
         self._started_at = read_database_time(self._connection_for_db_role())
-        self._scenario_factories: list[Callable[[], Generator[None, None, None]]] = [
+        self._scenario_factories: list[Callable[[], Generator[None]]] = [
             self._publish_traffic,
             self._demonstrate_retry,
             lambda: self._demonstrate_lease_takeover(environ),
@@ -109,7 +107,7 @@ class LiveDemo:
         summary = f"Published {self._published_count} events; deliveries: {counts or 'none'}."
         return summary, bool(retried and dead)
 
-    def _publish_traffic(self) -> Generator[None, None, None]:
+    def _publish_traffic(self) -> Generator[None]:
         due = time.monotonic()
         for tenant in itertools.chain([DOWN_ENDPOINT.tenant], customers.weighted_tenant_sequence()):
             while time.monotonic() < due:
@@ -118,7 +116,7 @@ class LiveDemo:
             due = time.monotonic() + wait
             self._publish_event(tenant)
 
-    def _publish_on_outage_toggle(self, receivers: ReceiverServer) -> Generator[None, None, None]:
+    def _publish_on_outage_toggle(self, receivers: ReceiverServer) -> Generator[None]:
         """Publish an event whenever the user repairs or breaks the server, to show the effect."""
         while True:
             was_down = receivers.is_down
@@ -126,14 +124,14 @@ class LiveDemo:
                 yield
             self._publish_event(DOWN_ENDPOINT.tenant)
 
-    def _demonstrate_retry(self) -> Generator[None, None, None]:
+    def _demonstrate_retry(self) -> Generator[None]:
         delivery = yield from retry.run_retry_scenario(
             self._connection_for_db_role,
             publish=partial(self._publish_event, FLAKY_ENDPOINT.tenant),
         )
         self._show_delivery("A delivery failed, waited and then arrived:", delivery)
 
-    def _demonstrate_outage(self, receivers: ReceiverServer) -> Generator[None, None, None]:
+    def _demonstrate_outage(self, receivers: ReceiverServer) -> Generator[None]:
         delivery = yield from outage.run_outage_scenario(
             self._connection_for_db_role,
             receivers,
@@ -147,7 +145,7 @@ class LiveDemo:
             delivery,
         )
 
-    def _demonstrate_lease_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
+    def _demonstrate_lease_takeover(self, environ: dict[str, str]) -> Generator[None]:
         if self._first_worker_ids is None:
             self._first_worker_ids = self._read_worker_ids()
             self._start_second_worker(environ)

@@ -1,7 +1,5 @@
 """Lets an endpoint go down and return, so that its events follow without a click."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator
 from typing import Any, Final
@@ -57,7 +55,7 @@ def run_outage_scenario(
         yield
 
 
-def _wait(seconds: float) -> Generator[None, None, None]:
+def _wait(seconds: float) -> Generator[None]:
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         yield

@@ -1,7 +1,5 @@
 """The customers' servers: one HTTP server on loopback, with a page that repairs the broken one."""
 
-from __future__ import annotations
-
 import html
 import json
 import threading

@@ -1,7 +1,5 @@
 """Publishes to the flaky endpoint until a delivery fails and then arrives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any
 from uuid import UUID

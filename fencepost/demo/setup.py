@@ -1,7 +1,5 @@
 """Gives a database the demo's subscriptions, event types, history and portal links."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 from urllib.parse import urlsplit

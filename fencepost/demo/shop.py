@@ -1,7 +1,5 @@
 """Runs the example application, which embeds the portal, beside the demo."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Freezes a worker during a request, so that another takes over and the late write is fenced."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Compresses data before it is encrypted, where that pays. Every Python has zlib."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Secrets as hosting platforms generate them: random text, without an id."""
 
-from __future__ import annotations
-
 import re
 import string
 from typing import Final

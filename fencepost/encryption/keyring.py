@@ -1,7 +1,5 @@
 """Keyrings and their settings syntax. The first key encrypts, and any key can decrypt."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re
@@ -11,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import groupby
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 from uuid import UUID
 
 from fencepost.encryption import generated, sealing
@@ -42,7 +40,6 @@ TEST_KEYS_ADVICE: Final = (
     " pass the workers' keys to fencepost.configure(keys=...); they then send what tests commit."
 )
 _DUPLICATE_KEY_ID_SUFFIX: Final = " (another)"
-_T = TypeVar("_T")
 
 # The constant parts of a payload's associated data (AAD) are computed only once: the prefixes
 # before the event id, and the encoded content type and event type after it.
@@ -320,7 +317,7 @@ class Keyring:
         key_id = wrapped.sealing_key_id()
         return key_id, wrapped.get_key(key_id)
 
-    def _try_each_key(self, blob: bytes, use: Callable[[bytes], _T]) -> _T:
+    def _try_each_key[T](self, blob: bytes, use: Callable[[bytes], T]) -> T:
         """Call ``use`` with each key that has ``blob``'s key id, until one is the right key."""
         *others, last = self._keys_with_id(sealing.key_id_of_blob(blob))
         for key in others:

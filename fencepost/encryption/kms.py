@@ -4,8 +4,6 @@ A process unwraps each key on first use and keeps it in memory. KMS is called at
 rotation, never per event, so it may be unavailable in between.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading
@@ -14,13 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Any, Final, Literal, Protocol, TypeVar
+from typing import Any, Final, Literal, Protocol
 
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, SettingsError
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 Boto3KmsClient = Any  # a boto3 KMS client; boto3 has no type hints
 
 KeyPurpose = Literal["payloads", "endpoints"]
@@ -184,9 +181,9 @@ def _unavailable_error(code: str, detail: str) -> KmsUnavailableError:
     )
 
 
-def _run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
+def _run_in_daemon_thread[T](call: Callable[[], T]) -> Future[T]:
     """Run a function in a daemon thread, which may outlive the caller."""
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
 
     def resolve_future() -> None:
         try:

@@ -1,7 +1,5 @@
 """Encrypting an event's references."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from uuid import UUID

@@ -25,8 +25,6 @@ The check value distinguishes keys with the same id, which is common with names 
 Releases up to 0.2.0 wrote a fully random nonce, which matches no check value.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import zlib

@@ -4,8 +4,6 @@ The key pair is derived from an endpoint key, so there is nothing more to store 
 keys and sealed values begin with that key's id.
 """
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from dataclasses import dataclass

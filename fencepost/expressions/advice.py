@@ -1,7 +1,5 @@
 """Error messages for an expression, when it is saved or fails on an event."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Collection, Sequence

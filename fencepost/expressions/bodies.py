@@ -1,7 +1,5 @@
 """Writes the result of a transformation as the body of a request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """Static checks that reject an expression on saving if it would fail for every payload."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final

@@ -4,8 +4,6 @@ Such filters are always quick, and a round trip to the evaluator process costs m
 a fan-out. Any unclear case, such as a missing field or mixed types, goes to the evaluator.
 """
 
-from __future__ import annotations
-
 import json
 import operator
 import re
@@ -79,7 +77,7 @@ def _parse_comparisons(text: str) -> list[_FieldComparison] | None:
         tree = build_syntax_tree(text)
         conditions = tree.parts if tree.name == "&&" else (tree,)
         return [_node_to_comparison(node) for node in conditions]
-    except (ExpressionError, ValueError, LookupError, RecursionError):
+    except ExpressionError, ValueError, LookupError, RecursionError:
         return None
 
 

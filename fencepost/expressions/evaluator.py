@@ -4,8 +4,6 @@ It exchanges MessagePack on standard input; see ``sandbox.py`` for the parent's 
 messages never contain a value from a payload.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

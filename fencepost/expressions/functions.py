@@ -4,8 +4,6 @@ The library tries its own function of a name first, and ours only for other type
 Names that begin with ``_`` are called by what ``rewriting.py`` writes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone, tzinfo

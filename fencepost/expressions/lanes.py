@@ -6,8 +6,6 @@ again. In each lane, the owner (tenant) that has used the least processor time g
 measured in processor time, so load on the machine does not affect the order.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

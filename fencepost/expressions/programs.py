@@ -1,7 +1,5 @@
 """Compiles and evaluates expressions with the CEL library, and finds the cause of a failure."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Rewrites the constructs that the CEL library evaluates wrongly or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
@@ -86,7 +84,7 @@ def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: 
             # result's position, and return the original argument.
             return f"[[{', '.join(texts)}]].map(_v, _v[_position(_v, {name}(_v))])[0]"
         case "map", _, [_, _, _, *_] if any(key.kind != "literal" for key in node.parts[::2]):
-            entries = ", ".join(map("{}: {}".format, texts[::2], texts[1::2]))
+            entries = ", ".join(map("{}: {}".format, texts[::2], texts[1::2], strict=True))
             return f"(_are_distinct([{', '.join(texts[::2])}]) ? {{{entries}}} : null)"
         case _:
             return None

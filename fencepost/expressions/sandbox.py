@@ -4,8 +4,6 @@ Customers write expressions, and the CEL library can be neither interrupted nor 
 expression that uses too much time or memory therefore kills only the child process.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """The check of an expression before it is saved."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID

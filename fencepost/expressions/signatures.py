@@ -1,7 +1,5 @@
 """The argument and result types of each CEL function and operator."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

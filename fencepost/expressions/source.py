@@ -1,7 +1,5 @@
 """The fields that an expression reads, so that no others are decrypted or converted for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache

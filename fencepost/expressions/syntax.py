@@ -1,7 +1,5 @@
 """Parses an expression into a syntax tree, because the CEL library does not expose its own."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final, NamedTuple

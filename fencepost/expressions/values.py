@@ -1,7 +1,5 @@
 """Converts payloads to CEL values, and CEL values to JSON."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -60,7 +58,7 @@ def decode_payload_fields(payload: bytes, fields: Sequence[str] | None) -> objec
             return msgspec.json.decode(payload)
         parts = _split_into_raw_json_fields(payload)
         return {name: msgspec.json.decode(parts[name]) for name in fields if name in parts}
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         for decode in (_decode_json_leniently, bytes.decode):
             with suppress(ValueError, RecursionError):
                 return decode(payload)
@@ -95,7 +93,7 @@ def unwrap_large_ints(value: Any) -> Any:  # noqa: ANN401 - any value of an expr
 def are_cel_values_equal(one: object, other: object) -> bool:
     """Test two values for equality as CEL does: unlike in Python, ``true`` does not equal 1."""
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(are_cel_values_equal, one, other))
+        return len(one) == len(other) and all(map(are_cel_values_equal, one, other, strict=True))
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(
             are_cel_values_equal(one[key], other[key]) for key in one

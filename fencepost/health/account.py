@@ -3,8 +3,6 @@
 Headlines, mail, lists, the portal, commands and buttons all take their figures from here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """An account in brief, for lists, and by event type and cause."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

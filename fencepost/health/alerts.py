@@ -1,7 +1,5 @@
 """Alert rules: when an alert opens and closes, and its message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

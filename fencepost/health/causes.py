@@ -1,7 +1,5 @@
 """Failures grouped by cause across subscriptions, with a guess at whose fault they are."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Decides the health of a subscription or tenant. No other module does."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

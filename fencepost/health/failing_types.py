@@ -1,7 +1,5 @@
 """Finds the event types that always fail while their endpoints accept others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -4,8 +4,6 @@ A record is created at the first failure, and opens once failures reach a thresh
 never opens is deleted when the failures stop. This module reads no clock and no database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

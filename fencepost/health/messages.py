@@ -1,7 +1,5 @@
 """The wording of e-mails, and how new items are merged into an unsent e-mail."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

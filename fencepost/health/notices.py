@@ -1,7 +1,5 @@
 """Notices: what customers are told about their own endpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The routes by which requests leave, and the one judgement of whose outage it is."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The facts about a whole installation. Each of their readers has its own thresholds and words."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

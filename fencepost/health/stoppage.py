@@ -1,7 +1,5 @@
 """Decides whether events are not leaving for a reason of ours, for ``/statusz``."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """The report of an incident: its account, its headline, and a timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Decides the overview's first sentence: what stops events from arriving, worst first."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """``FENCEPOST_HOME``: the folder of private state, which is often inside the user's repository."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

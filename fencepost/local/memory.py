@@ -1,7 +1,5 @@
 """Tunes malloc and the garbage collector for our own programs."""
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

@@ -1,18 +1,14 @@
 """Chooses a loopback port, and reuses it on later starts as long as it is free."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local.home import prepare_home
-
-T = TypeVar("T")
 
 LOOPBACK_HOST: Final = "127.0.0.1"
 _CANDIDATE_PORTS: Final = range(15432, 15932)  # below the ephemeral ports of outgoing connections
@@ -28,7 +24,7 @@ class LastUsedPortFile:
         """Return the port of the last start or else a free one, and remember it."""
         return self.bind_first_free_port(_check_port_is_free, *preferred)
 
-    def bind_first_free_port(self, listen: Callable[[int], T], *preferred: int) -> T:
+    def bind_first_free_port[T](self, listen: Callable[[int], T], *preferred: int) -> T:
         """Call ``listen`` with each port until it succeeds. Save the port; return the result."""
         saved_ports: list[int] = []
         with suppress(OSError, ValueError):
@@ -36,7 +32,7 @@ class LastUsedPortFile:
         for port in filter(None, (*saved_ports, *preferred, *_CANDIDATE_PORTS)):
             try:
                 listener = listen(port)
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 continue
             with suppress(OSError, SettingsError):  # the port works without being remembered
                 prepare_home(self.path.parent)

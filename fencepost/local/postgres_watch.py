@@ -4,8 +4,6 @@ Run as a script, it waits for EOF on stdin, which the client holds open. It impo
 Fencepost, so it stays small and starts quickly.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

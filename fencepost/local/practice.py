@@ -1,7 +1,5 @@
 """The practice receiver of ``fencepost up``: a loopback server that returns a chosen status."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Starts, supervises and stops the worker and dashboard processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Checks that a machine could run the services, before anything on it is changed."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

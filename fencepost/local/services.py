@@ -1,7 +1,5 @@
 """The dashboard and workers as child processes of a command."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """SIGTERM and a closed terminal end a program as Ctrl-C does."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -3,8 +3,6 @@
 Run by path to avoid importing Fencepost: ``python -I tether.py PARENT_PID PROGRAM ARGUMENT...``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """The systemd units: writing them, and running systemd's own commands."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sysconfig

@@ -1,7 +1,5 @@
 """The supervisor that ``fencepost worker --processes`` execs, to free the CLI's memory."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

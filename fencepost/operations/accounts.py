@@ -1,12 +1,10 @@
 """What endpoints lack on all nodes, and the check that a button does no more than it showed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
@@ -22,7 +20,6 @@ from fencepost.store.each_node import earliest_time
 from fencepost.store.health import account_summaries, accounts
 
 _EVENTS_SEARCHED_THOROUGHLY: Final = 400_000
-T = TypeVar("T")
 
 
 class Shown(NamedTuple):
@@ -71,7 +68,7 @@ def read_account(
     """
     nodes = ctx.nodes_to_query(sub.tenant)
 
-    def on_each_node(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
+    def on_each_node[T](work: Callable[[Connection[Any]], T]) -> Sequence[T]:
         return _run_patiently(ctx, work, sub.tenant)
 
     account = accounts.read_account(
@@ -88,7 +85,7 @@ def read_account(
     )
 
 
-def _run_patiently(
+def _run_patiently[T](
     ctx: OperationContext, work: Callable[[Connection[Any]], T], tenant: str | None
 ) -> Sequence[T]:
     """Run work on a tenant's nodes, allowing for large accounts whose rows are not in memory."""

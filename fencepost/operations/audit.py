@@ -1,7 +1,5 @@
 """Reading the audit log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from fencepost.deliveries.filters import AuditLogFilter

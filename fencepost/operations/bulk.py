@@ -1,14 +1,12 @@
 """Reading, drafting, starting and stopping bulk actions: replays, backfills and discards."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection
@@ -39,8 +37,6 @@ from fencepost.store.lists import resolve_relative_times
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import backfills, bulk, discards, replays, unsent
 
-BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
-T = TypeVar("T")
 DRAFT_STATEMENT_TIMEOUT: Final = "5 s"
 # The statement timeout for drafting a backfill, or a replay of everything that failed since a given
 # time, and for redrafting. It is shorter than the 15 s that the dashboard's dialog waits.
@@ -51,14 +47,16 @@ _POLL_SECONDS: Final = 0.1
 # Reading
 
 
-def get_merged_action(ctx: OperationContext, kind: type[BulkActionT], id_: UUID) -> BulkActionT:
+def get_merged_action[BulkActionT: BulkAction](
+    ctx: OperationContext, kind: type[BulkActionT], id_: UUID
+) -> BulkActionT:
     """Return a bulk action, or raise NotFoundError."""
     if ctx.fleet:
         return portions.get_action(ctx, kind, id_)
     return bulk.get_bulk_action(ctx.conn, kind, id_)
 
 
-def get_merged_actions(
+def get_merged_actions[BulkActionT: BulkAction](
     ctx: OperationContext, kind: type[BulkActionT], ids: Sequence[UUID]
 ) -> Sequence[BulkActionT]:
     """Return those of these bulk actions that can be found."""
@@ -67,7 +65,7 @@ def get_merged_actions(
     return bulk.get_actions(ctx.conn, kind, ids)
 
 
-def list_started_actions(
+def list_started_actions[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     *,
@@ -87,7 +85,7 @@ def list_started_actions(
     return replace(page, rows=portions.with_other_portions(ctx, kind, page.rows))
 
 
-def list_running_actions(
+def list_running_actions[BulkActionT: BulkAction](
     ctx: OperationContext, kind: type[BulkActionT], maximum: int
 ) -> Sequence[BulkActionT]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
@@ -179,7 +177,7 @@ def is_replay_awaiting_worker(ctx: OperationContext, replay: Replay) -> bool:
     return served_of_unfinished == {False}
 
 
-def run_on_action_nodes(
+def run_on_action_nodes[T](
     ctx: OperationContext, action: BulkAction, work: Callable[[Connection[Any]], T]
 ) -> list[T]:
     """Run ``work`` on each reachable node that has a portion of the action; return the results."""
@@ -293,7 +291,7 @@ def _filter_to_store(ctx: OperationContext, scope: DeliveryFilter) -> DeliveryFi
     return replace(resolve_relative_times(ctx.conn, scope), incident_span=None)
 
 
-def _draft(
+def _draft[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     make: Callable[..., BulkActionT],
@@ -314,7 +312,7 @@ def _draft(
 # Starting and stopping
 
 
-def start_drafted_action(
+def start_drafted_action[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
@@ -345,7 +343,7 @@ def start_drafted_action(
         return cast("BulkActionT", start(conn, actor=actor))
 
 
-def start_own_draft(
+def start_own_draft[BulkActionT: BulkAction](
     ctx: OperationContext, draft: BulkActionT, *, is_follow_up: bool = False
 ) -> BulkActionT:
     """Start a draft as it is, for an operation that has just made it."""
@@ -353,7 +351,7 @@ def start_own_draft(
     return start_drafted_action(ctx, type(draft), draft.id, asked=asked, is_follow_up=is_follow_up)
 
 
-def change_action_state(
+def change_action_state[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
@@ -369,7 +367,9 @@ def change_action_state(
         return bulk.pause_resume_or_cancel(conn, kind, id_, verb, actor=actor)
 
 
-def await_progress(ctx: OperationContext, action: BulkActionT) -> BulkActionT:
+def await_progress[BulkActionT: BulkAction](
+    ctx: OperationContext, action: BulkActionT
+) -> BulkActionT:
     """Wait briefly for the workers, and return the updated action."""
     threading.Event().wait(_POLL_SECONDS)
     return get_merged_action(ctx, type(action), action.id)

@@ -1,7 +1,5 @@
 """Turns the compression of payloads on or off, on every node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg import Connection

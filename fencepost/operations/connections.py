@@ -1,7 +1,5 @@
 """Connections of their own, for the use cases that only commands offer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg import Connection

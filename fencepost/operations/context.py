@@ -1,13 +1,11 @@
 """The caller's identity and database access, which the CLI or dashboard gives to each operation."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -33,8 +31,6 @@ from fencepost.store.fleet import (
 )
 from fencepost.store.history.audit import read_replay_rate_limit_wait, write_audit_entry
 from fencepost.subscriptions.states import ChangeCause
-
-T = TypeVar("T")
 
 WRONG_TENANT_MESSAGE: Final = "Your access is limited to one tenant, and does not include this."
 
@@ -166,7 +162,7 @@ class OperationContext(ABC):
         """Return the nodes that may have the caller's or ``tenant``'s rows, home node first."""
 
     @abstractmethod
-    def run_on_each_node(
+    def run_on_each_node[T](
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
         """Run ``work`` on each reachable node of ``among``, or of all; return the results in order.
@@ -204,7 +200,7 @@ class OperationContext(ABC):
         """Like ``switch_to_owner_node``, for the length of a ``with`` block."""
         return self.using_node(self.fleet.owner if self.fleet else None)
 
-    def transact_on_each_node(
+    def transact_on_each_node[T](
         self,
         work: Callable[[Connection[Any]], T],
         among: Sequence[Node] | None = None,
@@ -219,7 +215,7 @@ class OperationContext(ABC):
 
         return self.run_on_each_node(transact, among)
 
-    def run_configuration_query(self, work: Callable[[Connection[Any]], T]) -> T:
+    def run_configuration_query[T](self, work: Callable[[Connection[Any]], T]) -> T:
         """Run a query of the configuration, which any node can answer from its copy."""
         return work(self.conn)
 

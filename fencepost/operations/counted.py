@@ -1,7 +1,5 @@
 """What is behind a figure: its deliveries, and who has most of a tail or of the retries."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The DLQ's counts, groups and causes, across all reachable nodes."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

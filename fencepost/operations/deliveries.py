@@ -1,7 +1,5 @@
 """Finding deliveries and events on any node, and replaying or discarding a single delivery."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ These act only on the configured database, never on other nodes: a copy of a fle
 the addresses of the real ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fencepost.errors import ConflictError, SchemaError, SettingsError

@@ -1,7 +1,5 @@
 """Listing the events of all nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fencepost.deliveries.merging import merge_node_pages

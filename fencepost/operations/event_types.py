@@ -1,7 +1,5 @@
 """Changing the catalogue of event types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from fencepost.catalogue.entries import (

@@ -3,8 +3,6 @@
 Users and tokens are never deleted. So those of the settings stay disabled or revoked.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from typing import Final

@@ -1,7 +1,5 @@
 """Fills in the placeholders of header templates, for requests that are shown or forwarded."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from uuid import UUID

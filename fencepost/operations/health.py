@@ -3,8 +3,6 @@
 Results omit subscriptions and tenants that were removed or are on an unreachable node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from uuid import UUID

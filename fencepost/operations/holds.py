@@ -1,7 +1,5 @@
 """Starting and releasing holds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple

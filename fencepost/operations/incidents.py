@@ -1,7 +1,5 @@
 """Listing incidents, reading one, and sending or discarding what its endpoint lacks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress

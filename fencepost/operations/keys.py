@@ -1,7 +1,5 @@
 """Listing and rotating the encryption keys. Both need the owner role and every node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Turning new events into the requests that a worker would make, for ``fencepost listen``."""
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ A login has no caller yet, so nothing here is an ``audited_transaction``: each c
 fleet's owner, and is propagated, by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

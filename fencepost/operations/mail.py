@@ -1,7 +1,5 @@
 """The e-mail queue, and the test message, which a worker sends since only it has the server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """Creating or upgrading the schema of a database, or of all nodes of a fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Changing the state of a subscription or a tenant. A resume can discard what has waited."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

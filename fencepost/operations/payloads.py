@@ -1,7 +1,5 @@
 """Decrypting payloads and transformed bodies for people, and erasing them. All is audited."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 from fencepost.errors import (

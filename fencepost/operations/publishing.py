@@ -1,7 +1,5 @@
 """Publishing an event, or an NDJSON batch as a whole, even across nodes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

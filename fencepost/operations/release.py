@@ -1,7 +1,5 @@
 """What ``migrate`` checks as a platform's release step. If it fails, the old processes stay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
@@ -42,7 +40,7 @@ def check_against_database(
     """Raise SettingsError if the new processes could not send."""
     try:
         conn = open_cli_connection(settings, "owner")
-    except (SchemaError, SettingsError):
+    except SchemaError, SettingsError:
         return  # the roles are missing: the migration makes them, or says why it cannot
     # The tables may be missing, older than 0.5.0, or restored without their rights.
     with conn, suppress(UndefinedTable, UndefinedFunction, UndefinedColumn, InsufficientPrivilege):

@@ -4,8 +4,6 @@ The steps follow from what is there, so a second run does what the first one lef
 on disk before anything depends on it, and no file that has content is replaced.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence

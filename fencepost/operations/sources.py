@@ -1,7 +1,5 @@
 """Managing sources and their refused rows. In a fleet, all are stored on the owner node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

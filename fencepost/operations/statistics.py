@@ -4,15 +4,13 @@ These functions visit the nodes themselves, so do not call them from code that r
 On a single database they just run the query.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from itertools import chain
 from operator import attrgetter
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Final, cast
 
 from psycopg import Connection
 
@@ -37,9 +35,6 @@ from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog, endpoints, failing_types, figures, trends
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 def make_node_query_runner(
     ctx: OperationContext, tenant: str | None = None, *, timeout: str | None = None
@@ -63,7 +58,7 @@ class QueryBatch:
         self._queries: list[Callable[[Connection[Any]], object]] = []
         self._results: list[Sequence[object]] = []  # for each query, the result from each node
 
-    def add_query(
+    def add_query[**P, T](
         self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **kwargs: P.kwargs
     ) -> Callable[[], T]:
         """Add a store query to the batch. Return a function that gets its merged result."""
@@ -84,7 +79,7 @@ class QueryBatch:
         return fetch_merged_result
 
 
-def query_nodes_and_merge(
+def query_nodes_and_merge[**P, T](
     ctx: OperationContext,
     query: Callable[Concatenate[Connection[Any], P], T],
     *args: P.args,

@@ -1,7 +1,5 @@
 """The status of the whole installation, merged from that of each database."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Adding, changing and testing subscriptions, their signing secrets, and customers' limits."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Mapping

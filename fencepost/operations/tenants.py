@@ -1,7 +1,5 @@
 """Changing and reading tenants, and their portal access."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Creating, revoking and authenticating API tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final

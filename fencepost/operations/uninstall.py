@@ -1,7 +1,5 @@
 """Removing Fencepost from a database."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psycopg import Connection

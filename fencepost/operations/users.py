@@ -1,7 +1,5 @@
 """What an admin does with the dashboard's users. Each change to a user ends their sessions."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 from fencepost.access.passwords import hash_random_password

@@ -1,7 +1,5 @@
 """Checking the stored data of a database or a fleet against the invariants."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from datetime import datetime, timedelta

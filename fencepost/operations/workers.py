@@ -1,7 +1,5 @@
 """The writes that workers were refused, and whether their settings are ours."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from heapq import nlargest

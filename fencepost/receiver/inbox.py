@@ -1,7 +1,5 @@
 """Deduplicates events in the receiver's own database transaction."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import ClassVar, Final, LiteralString
 

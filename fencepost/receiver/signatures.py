@@ -4,8 +4,6 @@ This file only uses the standard library, so you can copy it into your project. 
 need the package ``cryptography``.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re
@@ -13,11 +11,9 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, ClassVar, Final, Literal, NamedTuple, Protocol, TypeAlias, cast
+from typing import Any, ClassVar, Final, Literal, NamedTuple, Protocol, cast
 
-Scheme: TypeAlias = Literal[
-    "standard", "stripe", "prefixed", "ed25519", "github", "shopify", "svix"
-]
+type Scheme = Literal["standard", "stripe", "prefixed", "ed25519", "github", "shopify", "svix"]
 
 _WHSEC_PREFIX: Final = "whsec_"
 _PUBLIC_KEY_PREFIX: Final = "whpk_"
@@ -28,8 +24,8 @@ _SIGNED_CONTENT_FORMAT_PATTERN: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*
 _MESSAGE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _UNIX_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}")
 
-_StrOrBytes: TypeAlias = str | bytes
-_HeaderPairs: TypeAlias = Iterable[tuple[_StrOrBytes, _StrOrBytes | Iterable[_StrOrBytes]]]
+type _StrOrBytes = str | bytes
+type _HeaderPairs = Iterable[tuple[_StrOrBytes, _StrOrBytes | Iterable[_StrOrBytes]]]
 
 
 class _HeaderMapping(Protocol):
@@ -38,7 +34,7 @@ class _HeaderMapping(Protocol):
     def items(self) -> _HeaderPairs: ...
 
 
-Headers: TypeAlias = _HeaderMapping | _HeaderPairs
+type Headers = _HeaderMapping | _HeaderPairs
 """An object with ``items()``, or pairs of a case-insensitive name and one or more values.
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
@@ -226,11 +222,11 @@ def _require_signature_match(is_match: object) -> None:
 
 
 def _secrets_as_strings(secrets: object) -> list[str]:
-    is_several = isinstance(secrets, Iterable) and not isinstance(secrets, _StrOrBytes)
+    is_several = isinstance(secrets, Iterable) and not isinstance(secrets, str | bytes)
     secret_list = list(cast("Iterable[Any]", secrets)) if is_several else [cast("Any", secrets)]
     if not secret_list or None in secret_list:
         raise ValueError("there is no secret to verify with; is its variable unset?")
-    if not all(isinstance(one, _StrOrBytes) for one in secret_list):
+    if not all(isinstance(one, str | bytes) for one in secret_list):
         raise ValueError("a secret must be str or bytes")
     texts = (secret if isinstance(secret, str) else secret.decode() for secret in secret_list)
     return [text.strip() for text in texts]
@@ -250,7 +246,7 @@ def require_header(headers: Headers, name: str) -> str:
     values: list[str] = []
     for key, entry in pairs:
         if _decode_if_bytes(key).lower() == name.lower():
-            raw_values = [entry] if isinstance(entry, _StrOrBytes) else entry
+            raw_values = [entry] if isinstance(entry, str | bytes) else entry
             values.extend(map(_decode_if_bytes, raw_values))
     if not values:
         raise MissingHeaderError(f"there is no header {name}")

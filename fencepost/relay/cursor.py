@@ -11,8 +11,6 @@ their ids were cached, set by hand or taken from a restarted sequence. So no row
 A large table is swept only if PostgreSQL's statistics show a write, or else once an hour.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The first row keeps the id. A row with other content gets an id derived from tha
 recognised in turn. A derived id differs only in its last bytes: one index probe finds all of them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping

@@ -10,8 +10,6 @@ also count changes that were rolled back. They need ``track_counts`` and a table
 and they miss ``TRUNCATE`` and whatever happens while the relay is not connected.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import deque

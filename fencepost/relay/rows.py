@@ -1,7 +1,5 @@
 """Validates, encrypts and decrypts the rows of an application's outbox table."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -202,7 +200,7 @@ def parse_refs(text: str | None) -> Mapping[str, str] | None:
     """Return the references in a row's ``refs``, or raise InvalidInputError."""
     try:
         refs = None if text is None else json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         refs = text  # pass invalid JSON on as a string, which check_refs rejects
     return None if refs is None else events.check_refs(refs)
 

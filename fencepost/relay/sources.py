@@ -1,7 +1,5 @@
 """Sources (the databases whose outbox tables are relayed) and their status."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field

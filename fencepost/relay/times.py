@@ -4,8 +4,6 @@ An endpoint gets only events published after its creation, so a time that is too
 miss an event. This module therefore makes three estimates and takes the latest.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 _ROW_AGE_CLAMP_SECONDS: Final = 10 * 365 * 86_400

@@ -5,8 +5,6 @@ main track skips those rows, and so reaches the table's end. A tenant is on one 
 which keeps its order. A track ends when it has caught up. Rows without a tenant count as tenant "".
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping

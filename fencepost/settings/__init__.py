@@ -3,8 +3,6 @@
 This avoids pydantic because producers import it with only psycopg and cryptography installed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

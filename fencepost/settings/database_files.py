@@ -3,8 +3,6 @@
 Without this check, a program would take an unreadable certificate for an outage and wait for ever.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

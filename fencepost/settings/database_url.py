@@ -1,7 +1,5 @@
 """Turns a database's URL, as frameworks and providers write it, into the one that libpq reads."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

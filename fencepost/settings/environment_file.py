@@ -1,7 +1,5 @@
 """Reads a file as systemd's ``EnvironmentFile=`` does, which is not as a shell would."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

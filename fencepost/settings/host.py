@@ -1,7 +1,5 @@
 """The files of an installation under systemd, and how commands come to use them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

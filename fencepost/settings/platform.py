@@ -1,7 +1,5 @@
 """The variables of a hosting platform, which count only with ``FENCEPOST_PLATFORM=1``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A producer may share its environment and settings file with workers of any versi
 that it does not use are neither read nor checked.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Generated secrets, stored next to the embedded database."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

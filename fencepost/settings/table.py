@@ -1,7 +1,5 @@
 """Declares settings and collects their text from the environment and from files."""
 
-from __future__ import annotations
-
 import codecs
 import difflib
 import os

@@ -1,7 +1,5 @@
 """Strict parsers for setting values. Their errors never include a secret."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

@@ -3,7 +3,6 @@
 from typing import (
     Annotated,
     Literal,
-    TypeAlias,
     TypedDict,
 )
 
@@ -13,12 +12,12 @@ from fencepost.models import MAX_REPLAY_RATE_PER_SECOND
 from fencepost.shapes.common import BULK_STATES, Count, Id, Moment, ReasonText
 from fencepost.shapes.queries import Bound, DeliveryFilter
 
-ReplayRate: TypeAlias = Annotated[
+type ReplayRate = Annotated[
     float,
     Meta(gt=0, le=MAX_REPLAY_RATE_PER_SECOND, description="per subscription; null means no limit"),
 ]
-Order: TypeAlias = Literal["oldest_first", "newest_first"]
-Filter: TypeAlias = dict[str, list[str]]
+type Order = Literal["oldest_first", "newest_first"]
+type Filter = dict[str, list[str]]
 
 
 class Reason(TypedDict, total=False):

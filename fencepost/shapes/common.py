@@ -4,10 +4,7 @@ from typing import (
     Annotated,
     Any,
     Final,
-    Generic,
-    TypeAlias,
     TypedDict,
-    TypeVar,
 )
 
 from msgspec import Meta
@@ -15,8 +12,6 @@ from msgspec import Meta
 from fencepost import events
 from fencepost.deliveries.states import State
 from fencepost.text import MAX_AUDIT_REASON_LENGTH
-
-Item = TypeVar("Item")
 
 DEFAULT_LIMIT: Final = 50
 MAX_LIMIT: Final = 100
@@ -28,11 +23,11 @@ LINE: Final = {"format": "line"}
 
 MOMENT: Final = "RFC 3339, in UTC"
 
-Id: TypeAlias = Annotated[
+type Id = Annotated[
     str,
     Meta(examples=["01936b2c-7a10-7000-8000-5f0c1f2a9b3d"], extra_json_schema={"format": "uuid"}),
 ]
-Moment: TypeAlias = Annotated[
+type Moment = Annotated[
     str,
     Meta(
         description=MOMENT,
@@ -40,9 +35,9 @@ Moment: TypeAlias = Annotated[
         extra_json_schema={"format": "date-time"},
     ),
 ]
-Count: TypeAlias = Annotated[int, Meta(ge=0)]
-StateName: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State]})]
-ReasonText: TypeAlias = Annotated[
+type Count = Annotated[int, Meta(ge=0)]
+type StateName = Annotated[str, Meta(extra_json_schema={"enum": [*State]})]
+type ReasonText = Annotated[
     str,
     Meta(
         description="one line for the timeline; a bulk action needs it in its draft or its start",
@@ -51,7 +46,7 @@ ReasonText: TypeAlias = Annotated[
         extra_json_schema=LINE,
     ),
 ]
-EventType: TypeAlias = Annotated[
+type EventType = Annotated[
     str,
     Meta(
         max_length=events.MAX_EVENT_TYPE_LENGTH,
@@ -66,16 +61,16 @@ _TENANT: Final = Meta(
     extra_json_schema={"format": "tenant"},
 )
 """Non-blank text without control characters, as accepted by ``check_tenant_id``."""
-TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
-TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
-Reference: TypeAlias = Annotated[
+type TenantId = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
+type TenantOrAll = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
+type Reference = Annotated[
     str,
     Meta(
         pattern=f"{events.REF_NAME_PATTERN[:-1]}:.{{1,{events.MAX_REF_VALUE_LENGTH}}}$",
         examples=["order:4711"],
     ),
 ]
-IdempotencyKey: TypeAlias = Annotated[
+type IdempotencyKey = Annotated[
     str,
     Meta(
         description="makes retries safe for as long as the event is retained",
@@ -83,22 +78,22 @@ IdempotencyKey: TypeAlias = Annotated[
         examples=["invoice-1-paid"],
     ),
 ]
-TraceParent: TypeAlias = Annotated[
+type TraceParent = Annotated[
     str,
     Meta(
         description="the W3C Trace Context to propagate; ignored if invalid",
         examples=["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"],
     ),
 ]
-TraceState: TypeAlias = Annotated[
+type TraceState = Annotated[
     str,
     Meta(
         description="the vendors' entries that go with `traceparent`; invalid ones are dropped",
         examples=["vendor=th:8,shop=eu"],
     ),
 ]
-Opaque: TypeAlias = Annotated[str, Meta(description="arbitrary bytes", min_length=1)]
-Batch: TypeAlias = Annotated[
+type Opaque = Annotated[str, Meta(description="arbitrary bytes", min_length=1)]
+type Batch = Annotated[
     str,
     Meta(
         description="one JSON object per line: `event_type`, `payload` (or `payload_base64` and"
@@ -106,8 +101,8 @@ Batch: TypeAlias = Annotated[
         examples=['{"event_type": "invoice.paid", "payload": {"invoice": 1}}\n'],
     ),
 ]
-Number: TypeAlias = Annotated[int, Meta(ge=1, le=999_999_999)]
-Detail: TypeAlias = dict[str, Any]
+type Number = Annotated[int, Meta(ge=1, le=999_999_999)]
+type Detail = dict[str, Any]
 
 
 NODES_AWAY: Final = "Fencepost-Nodes-Away"
@@ -143,7 +138,7 @@ class Fault(Problem, total=False):
     ]
 
 
-class Listing(TypedDict, Generic[Item]):
+class Listing[Item](TypedDict):
     """One page of a list."""
 
     data: list[Item]

@@ -4,13 +4,11 @@ A shape (a TypedDict in ``fencepost.shapes``) decides which fields appear, and i
 functions here supply only the fields that are renamed or computed.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Final, Protocol, TypeVar, cast, overload
+from typing import Final, Protocol, cast, overload
 from uuid import UUID
 
 import msgspec
@@ -34,8 +32,6 @@ from fencepost.relay.sources import Source
 from fencepost.stats.figures import DeliveryMetrics, Percentiles, Stats, TimeSeries, TimeWindow
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 
-ShapeT = TypeVar("ShapeT")
-
 
 @overload
 def format_rfc3339(at: datetime) -> str: ...
@@ -52,7 +48,9 @@ _OPTIONAL_RESPONSE_FIELDS: Final = frozenset({"warnings", "waiting", "unsent"})
 """Fields that only some responses have. The caller adds them."""
 
 
-def json_from_attributes(shape: type[ShapeT], source: object, /, **overrides: object) -> ShapeT:
+def json_from_attributes[ShapeT](
+    shape: type[ShapeT], source: object, /, **overrides: object
+) -> ShapeT:
     """Fill each field of ``shape`` from ``overrides`` or the same attribute of ``source``."""
     fields: dict[str, object] = {}
     for name in shape.__annotations__:
@@ -313,7 +311,7 @@ def detailed_tenant_json(
     return _put_node_last_or_omit(json_from_attributes(shapes.DetailedTenant, activity, **fields))
 
 
-def _put_node_last_or_omit(fields: ShapeT) -> ShapeT:
+def _put_node_last_or_omit[ShapeT](fields: ShapeT) -> ShapeT:
     """Move ``node`` to the end, or leave it out if there is none."""
     result = dict(cast("Mapping[str, object]", fields))
     node = result.pop("node")

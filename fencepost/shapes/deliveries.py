@@ -3,7 +3,6 @@
 from typing import (
     Annotated,
     Literal,
-    TypeAlias,
     TypedDict,
 )
 
@@ -14,9 +13,9 @@ from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.shapes.common import SEARCH_KINDS, Count, Detail, Id, Moment, StateName
 
-RowState: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State, *Fact]})]
-Error: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]
-Headers: TypeAlias = list[tuple[str, str]]
+type RowState = Annotated[str, Meta(extra_json_schema={"enum": [*State, *Fact]})]
+type Error = Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]
+type Headers = list[tuple[str, str]]
 
 
 class Published(TypedDict):

@@ -4,8 +4,6 @@ A plain key applies to every field of that name. A key ``Shape.name`` overrides 
 and the shapes that extend it. A subscription's options use the help text of their declaration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

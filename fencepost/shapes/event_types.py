@@ -4,7 +4,6 @@ from typing import (
     Annotated,
     Any,
     Literal,
-    TypeAlias,
     TypedDict,
 )
 
@@ -14,19 +13,19 @@ from fencepost.catalogue import entries
 from fencepost.shapes.common import Detail, EventType, Id, Moment
 from fencepost.subscriptions import headers
 
-Validation: TypeAlias = Annotated[
+type Validation = Annotated[
     entries.PayloadValidationMode,
     Meta(description="what happens to a payload that breaks the schema"),
 ]
-Feature: TypeAlias = Annotated[
+type Feature = Annotated[
     str, Meta(pattern=entries.FEATURE_FLAG_NAME_PATTERN, examples=["beta-exports"])
 ]
-CatalogueFile: TypeAlias = Annotated[
+type CatalogueFile = Annotated[
     Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")
 ]
 
 
-TypeLabel: TypeAlias = Annotated[
+type TypeLabel = Annotated[
     str,
     Meta(
         max_length=entries.MAX_GROUP_OR_LABEL_LENGTH,

@@ -2,7 +2,6 @@
 
 from typing import (
     Annotated,
-    TypeAlias,
     TypedDict,
 )
 
@@ -18,25 +17,25 @@ from fencepost.access.identities import (
 from fencepost.shapes.common import LINE, Id, Moment, TenantId
 from fencepost.shapes.queries import OfTenant
 
-Role: TypeAlias = Annotated[
+type Role = Annotated[
     str,
     Meta(description="each includes the previous one", extra_json_schema={"enum": [*USER_ROLES]}),
 ]
-TokenRole: TypeAlias = Annotated[
+type TokenRole = Annotated[
     str,
     Meta(
         description="a user's role, or `customer` for the portal's powers, which needs a tenant",
         extra_json_schema={"enum": [*TOKEN_ROLES]},
     ),
 ]
-Scopes: TypeAlias = Annotated[
+type Scopes = Annotated[
     list[Annotated[str, Meta(extra_json_schema={"enum": [*TOKEN_SCOPES]})]],
     Meta(
         description="allowed resources, by first path segment, or `portal-links`; null means all",
         min_length=1,
     ),
 ]
-Name: TypeAlias = Annotated[
+type Name = Annotated[
     str, Meta(max_length=MAX_NAME_LENGTH, examples=["Dana"], extra_json_schema=LINE)
 ]
 

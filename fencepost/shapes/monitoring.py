@@ -5,7 +5,6 @@ from typing import (
     Any,
     Literal,
     NotRequired,
-    TypeAlias,
     TypedDict,
 )
 
@@ -16,7 +15,7 @@ from fencepost.health.alerts import AlertKind
 from fencepost.shapes.common import Count, FromNode, Id, Moment
 from fencepost.shapes.deliveries import FencedWrite
 
-Rate: TypeAlias = Annotated[float | None, Meta(description="0 to 1; null if there is no data")]
+type Rate = Annotated[float | None, Meta(description="0 to 1; null if there is no data")]
 
 
 class Percentiles(TypedDict):

@@ -3,7 +3,6 @@
 from typing import (
     Annotated,
     Literal,
-    TypeAlias,
     TypedDict,
 )
 
@@ -21,30 +20,29 @@ from fencepost.shapes.common import (
     MAX_CURSOR,
     MAX_LIMIT,
     Id,
-    Item,
     Reference,
     TenantId,
     TenantOrAll,
 )
 
-Many: TypeAlias = (
+type Many[Item] = (
     Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MAX_VALUES_PER_FILTER)]
 )
 """One value, or a list of alternatives. In a query string, repeat the parameter."""
 
-Text: TypeAlias = Annotated[
+type Text = Annotated[
     str, Meta(min_length=1, max_length=filters.MAX_SEARCH_TEXT_LENGTH, extra_json_schema=LINE)
 ]
-Flag: TypeAlias = Literal["0", "1"]
-Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MAX_INTEGER_FILTER_VALUE)]
-Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
-Glob: TypeAlias = Annotated[
+type Flag = Literal["0", "1"]
+type Attempts = Annotated[int, Meta(ge=0, le=filters.MAX_INTEGER_FILTER_VALUE)]
+type Cursor = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
+type Glob = Annotated[
     str,
     Meta(
         max_length=events.MAX_GLOB_LENGTH, pattern=events.TYPE_GLOB_PATTERN, examples=["invoice.*"]
     ),
 ]
-Bound: TypeAlias = Annotated[
+type Bound = Annotated[
     str,
     Meta(
         description="an RFC 3339 timestamp, or a relative time such as -15m",

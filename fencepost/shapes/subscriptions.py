@@ -3,7 +3,7 @@
 An option's bounds, pattern and choices come from its declaration in ``subscriptions.options``.
 """
 
-from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from msgspec import Meta
 
@@ -21,7 +21,7 @@ def _rules(option: str) -> Meta:
     return Meta(**options.OPTIONS_BY_NAME[option].kind.constraints)
 
 
-SubscriptionName: TypeAlias = Annotated[
+type SubscriptionName = Annotated[
     str,
     Meta(
         max_length=options.MAX_SUBSCRIPTION_NAME_LENGTH,
@@ -29,7 +29,7 @@ SubscriptionName: TypeAlias = Annotated[
         examples=["billing"],
     ),
 ]
-Url: TypeAlias = Annotated[
+type Url = Annotated[
     str,
     Meta(
         description="must be https with a public host, unless the operator allows otherwise",
@@ -38,7 +38,7 @@ Url: TypeAlias = Annotated[
         extra_json_schema={"format": "uri"},
     ),
 ]
-EventTypes: TypeAlias = Annotated[
+type EventTypes = Annotated[
     list[Glob],
     _rules("event_types"),
     Meta(
@@ -46,41 +46,39 @@ EventTypes: TypeAlias = Annotated[
         extra_json_schema={"default": ["*"]},
     ),
 ]
-Scheme: TypeAlias = Annotated[str, _rules("signature_scheme")]
-Algorithm: TypeAlias = Annotated[str, _rules("signature_algorithm")]
-Encoding: TypeAlias = Annotated[str, _rules("signature_encoding")]
-HttpMethod: TypeAlias = Annotated[str, _rules("http_method")]
-HeaderName: TypeAlias = Annotated[
+type Scheme = Annotated[str, _rules("signature_scheme")]
+type Algorithm = Annotated[str, _rules("signature_algorithm")]
+type Encoding = Annotated[str, _rules("signature_encoding")]
+type HttpMethod = Annotated[str, _rules("http_method")]
+type HeaderName = Annotated[
     str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.HEADER_NAME_PATTERN)
 ]
-CustomHeaders: TypeAlias = Annotated[
+type CustomHeaders = Annotated[
     dict[HeaderName, Annotated[str, Meta(pattern=headers.HEADER_VALUE_PATTERN)]],
     Meta(max_length=headers.MAX_CUSTOM_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
-Seconds: TypeAlias = Annotated[float, _rules("backoff_base_seconds")]
-FailureStatus: TypeAlias = Annotated[int, Meta(**options.FAILURE_STATUS.constraints)]
-SuccessStatus: TypeAlias = Annotated[int, Meta(**options.SUCCESS_STATUS.constraints)]
-Statuses: TypeAlias = Annotated[list[FailureStatus], _rules("retry_statuses")]
-Successes: TypeAlias = Annotated[list[SuccessStatus], _rules("success_statuses")]
-Phrase: TypeAlias = Annotated[str, _rules("success_text")]
-MediaType: TypeAlias = Annotated[
+type Seconds = Annotated[float, _rules("backoff_base_seconds")]
+type FailureStatus = Annotated[int, Meta(**options.FAILURE_STATUS.constraints)]
+type SuccessStatus = Annotated[int, Meta(**options.SUCCESS_STATUS.constraints)]
+type Statuses = Annotated[list[FailureStatus], _rules("retry_statuses")]
+type Successes = Annotated[list[SuccessStatus], _rules("success_statuses")]
+type Phrase = Annotated[str, _rules("success_text")]
+type MediaType = Annotated[
     str, Meta(examples=["application/cloudevents+json"]), _rules("transform_content_type")
 ]
-Credential: TypeAlias = Annotated[
+type Credential = Annotated[
     str, Meta(max_length=credentials.MAX_OAUTH2_VALUE_LENGTH, extra_json_schema=LINE)
 ]
-ClientAuth: TypeAlias = Annotated[
+type ClientAuth = Annotated[
     str,
     Meta(
         description="where the id and secret go",
         extra_json_schema={"enum": [*credentials.OAUTH2_CLIENT_AUTH_METHODS]},
     ),
 ]
-TrialOutcome: TypeAlias = Literal[
-    "sent", "filtered", "filter_failed", "transform_failed", "not_tried"
-]
-Pem: TypeAlias = Annotated[str, _rules("certificate_authority")]
+type TrialOutcome = Literal["sent", "filtered", "filter_failed", "transform_failed", "not_tried"]
+type Pem = Annotated[str, _rules("certificate_authority")]
 
 
 class NewOAuth2(TypedDict, total=False):
@@ -150,7 +148,7 @@ class Limits(TypedDict, total=False):
     rate_limit_per_second: Annotated[float, _rules("rate_limit_per_second")] | None
 
 
-HeaderTemplate: TypeAlias = Annotated[
+type HeaderTemplate = Annotated[
     str, Meta(max_length=templates.MAX_TEMPLATE_LENGTH, examples=["X-Event: {event.type}"])
 ]
 
@@ -258,7 +256,7 @@ class TestEvent(TypedDict, total=False):
     ]
 
 
-HealthWord: TypeAlias = Annotated[
+type HealthWord = Annotated[
     Annotated[str, Meta(extra_json_schema={"enum": [*HealthStatus]})] | None,
     Meta(description="how deliveries are doing; null if it was removed, or that is not known"),
 ]
@@ -274,7 +272,7 @@ class HealthProblem(TypedDict):
     since: Annotated[Moment | None, Meta(description="null if it is not known")]
 
 
-HealthProblems: TypeAlias = Annotated[
+type HealthProblems = Annotated[
     list[HealthProblem], Meta(description="the reasons for its health, worst first")
 ]
 
@@ -286,7 +284,7 @@ class WaitingDeliveries(TypedDict):
     oldest_at: Annotated[Moment | None, Meta(description="when the oldest was published")]
 
 
-Backlogged: TypeAlias = Annotated[
+type Backlogged = Annotated[
     WaitingDeliveries,
     Meta(description="what a resume would send; only in a pause, and not in lists"),
 ]

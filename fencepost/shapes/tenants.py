@@ -5,7 +5,6 @@ from typing import (
     Final,
     Literal,
     NotRequired,
-    TypeAlias,
     TypedDict,
 )
 
@@ -23,10 +22,10 @@ from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWor
 
 _LABEL: Final = f"ignored if blank, and cut to {MAX_PORTAL_DISPLAY_NAME_LENGTH} characters"
 
-Address: TypeAlias = Annotated[
+type Address = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
 ]
-HostName: TypeAlias = Annotated[
+type HostName = Annotated[
     str, Meta(max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH, extra_json_schema=LINE)
 ]
 

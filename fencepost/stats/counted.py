@@ -1,7 +1,5 @@
 """A figure on a page, and the subscriptions and times in which it counted something."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -9,7 +7,7 @@ from datetime import UTC, datetime
 from heapq import nlargest
 from itertools import chain
 from operator import attrgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.filters import StatusCodeRange
@@ -85,7 +83,7 @@ class CountedPlace(NamedTuple):
         return self.since.astimezone(UTC) + self.minutes * MINUTE
 
 
-PlaceChoice: TypeAlias = Callable[[Sequence[CountedPlace]], Iterable[CountedPlace]]
+type PlaceChoice = Callable[[Sequence[CountedPlace]], Iterable[CountedPlace]]
 
 
 class ChosenPlaces(NamedTuple):

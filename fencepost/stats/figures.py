@@ -1,7 +1,5 @@
 """Delivery statistics: the layout of a rollup, its sums, and the periods that it covers."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Mergeable duration histograms with logarithmic buckets, accurate to two percent."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter

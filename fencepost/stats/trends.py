@@ -1,7 +1,5 @@
 """The backlog over time: its past sizes, and whether it is growing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """How many of a database's connections each program may use: about a fifth of its limit."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, cast
 

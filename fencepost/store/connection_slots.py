@@ -1,7 +1,5 @@
 """Limits how many threads use a database at a time."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Opening and configuring PostgreSQL connections, and translating their errors."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator, Mapping

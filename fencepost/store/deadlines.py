@@ -3,20 +3,16 @@
 A statement timeout is enforced by the server, so it cannot end the wait for a frozen server.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg import Connection
-
-T = TypeVar("T")
 
 
 def abort_connection(conn: Connection[Any]) -> None:
@@ -40,7 +36,7 @@ def deadline(seconds: float, abort: Callable[[], object]) -> Iterator[None]:
         timer.join()
 
 
-def run_in_thread(work: Callable[[], T], *, name: str | None = None) -> Future[T]:
+def run_in_thread[T](work: Callable[[], T], *, name: str | None = None) -> Future[T]:
     """Start ``work`` in a thread that, unlike an executor's, does not keep the process alive."""
     future: Future[T] = Future()
 

@@ -1,24 +1,19 @@
 """Reading from one database or from each node of a fleet, and combining the results."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from psycopg import Connection
 
 from fencepost.models import MAX_ROWS_COUNTED
 
-KeyT = TypeVar("KeyT")
-ResultT = TypeVar("ResultT")
-
 
 class EachNodeReader(Protocol):
     """Runs a read on every database, for callers whose next query depends on all the results."""
 
-    def __call__(self, read: Callable[[Connection[Any]], ResultT], /) -> Sequence[ResultT]:
+    def __call__[ResultT](self, read: Callable[[Connection[Any]], ResultT], /) -> Sequence[ResultT]:
         """Return what ``read`` returns on each database, of which there is at least one."""
 
 
@@ -27,7 +22,7 @@ def sequential_node_reader(*conns: Connection[Any]) -> EachNodeReader:
     return lambda read: [read(conn) for conn in conns]
 
 
-def merge_node_mappings(
+def merge_node_mappings[ResultT, KeyT](
     merge: Callable[[Sequence[ResultT]], ResultT], parts: Iterable[Mapping[KeyT, ResultT]]
 ) -> dict[KeyT, ResultT]:
     """Combine the nodes' mappings into one, calling ``merge`` on values that share a key."""

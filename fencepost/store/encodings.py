@@ -4,8 +4,6 @@ User input with such a character is refused. In text that a worker reports, the 
 question mark, because an error message must not keep an outcome from being recorded.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from typing import Any, Final

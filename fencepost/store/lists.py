@@ -1,10 +1,8 @@
 """Building blocks for lists: delivery filters as SQL, and keyset pagination."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -33,8 +31,7 @@ from fencepost.subscriptions.conventions import (
 )
 
 _SQL = load_named_statements("lists.sql")
-RowT = TypeVar("RowT")
-_ConditionWithParams: TypeAlias = tuple[sql.Composable, dict[str, Any]]
+type _ConditionWithParams = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
 _RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.raw_or_renamed_type_condition).format(
     renamed=FENCEPOST_EVENT_PREFIX_PATTERN.pattern, name=WHITE_LABEL_EVENT_PREFIX
@@ -312,7 +309,7 @@ class LastRowToScanFinder(Protocol):
         """Return the last row to scan from ``keyset`` in this order, or None for no limit."""
 
 
-def fetch_page(
+def fetch_page[RowT](
     conn: Connection[Any],
     query: sql.SQL,
     params: Mapping[str, Any],

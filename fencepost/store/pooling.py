@@ -4,8 +4,6 @@ Both report a made-up process id, and neither says which it is. So a second clie
 happens to the first one's server connection.
 """
 
-from __future__ import annotations
-
 import secrets
 import selectors
 from contextlib import closing

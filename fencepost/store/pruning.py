@@ -1,7 +1,5 @@
 """Deletes records that are no longer needed, a bounded batch at a time."""
 
-from __future__ import annotations
-
 from typing import Any, Final, LiteralString
 
 from psycopg import Connection

@@ -1,7 +1,5 @@
 """Loads named statements from the ``.sql`` files, and encodes their array parameters."""
 
-from __future__ import annotations
-
 import json
 import re
 import struct
@@ -9,15 +7,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, LiteralString, NamedTuple, TypeVar
+from typing import Any, Final, LiteralString, NamedTuple
 from uuid import UUID
 
 import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 from psycopg.rows import RowFactory
-
-_RowT = TypeVar("_RowT")
 
 _STATEMENT_NAME_PATTERN = re.compile(r"^-- name: (\w+)(?:\((.+)\))?$", re.MULTILINE)
 _HOLE_PATTERN = re.compile(r"\{(\w+)(?:\((.+?)\))?\}")
@@ -92,12 +88,12 @@ def load_named_statements(file: str, **constants: object) -> NamedStatements:
     return NamedStatements(file, **constants)
 
 
-def fetch_all_with_raw_cursor(
+def fetch_all_with_raw_cursor[RowT](
     conn: psycopg.Connection[Any],
     query: LiteralString,
     params: Mapping[str, object],
-    row_factory: RowFactory[_RowT],
-) -> list[_RowT]:
+    row_factory: RowFactory[RowT],
+) -> list[RowT]:
     """Run a frequently used statement with minimal client overhead, and return its rows."""
     cur = psycopg.RawCursor(conn, row_factory=row_factory)
     return cur.execute(*to_raw_cursor_args(query, params), binary=True).fetchall()

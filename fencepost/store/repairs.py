@@ -1,7 +1,5 @@
 """Repairs that every ``migrate`` runs as the owner role. They lock only what needs repair."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial

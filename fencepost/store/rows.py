@@ -1,10 +1,8 @@
 """Runs a query and returns its rows, and asks a session about itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import Any, LiteralString, TypeAlias, TypeVar, cast
+from typing import Any, LiteralString, cast
 
 from psycopg import Connection, sql
 from psycopg.rows import kwargs_row, scalar_row
@@ -12,13 +10,12 @@ from psycopg.rows import kwargs_row, scalar_row
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("rows.sql")
-RowT = TypeVar("RowT")
-_SqlQuery: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
-_SqlParams: TypeAlias = Mapping[str, Any] | None
+type _SqlQuery = LiteralString | bytes | sql.SQL | sql.Composed
+type _SqlParams = Mapping[str, Any] | None
 as_dict: Callable[..., dict[str, Any]] = dict
 
 
-def fetch_one(
+def fetch_one[RowT](
     conn: Connection[Any],
     make: Callable[..., RowT],
     query: _SqlQuery,
@@ -32,7 +29,7 @@ def fetch_one(
         return cur.execute(query, params, prepare=prepare).fetchone()
 
 
-def fetch_all(
+def fetch_all[RowT](
     conn: Connection[Any],
     make: Callable[..., RowT],
     query: _SqlQuery,

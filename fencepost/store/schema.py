@@ -3,8 +3,6 @@
 Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import them.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

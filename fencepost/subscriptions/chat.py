@@ -1,7 +1,5 @@
 """Incoming webhooks of Slack, Microsoft Teams and Discord: request bodies and responses."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

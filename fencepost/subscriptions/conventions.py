@@ -1,7 +1,5 @@
 """An installation's header and event type names, and its defaults for new subscriptions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Credentials for authenticating to endpoints: OAuth2 clients and TLS client certificates."""
 
-from __future__ import annotations
-
 import base64
 import difflib
 import re
@@ -211,7 +209,7 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
     pem, key_pem = (text.encode("ascii", "ignore") for text in texts)
     try:
         chain = x509.load_pem_x509_certificates(pem)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise _bad_certificate_error(f"certificate must be PEM, from {ssl.PEM_HEADER}") from None
     key = _parse_private_key(key_pem)
     chain.sort(key=lambda one: one.public_key() != key.public_key())
@@ -245,7 +243,7 @@ def _parse_private_key(pem: bytes) -> PrivateKeyTypes:
         raise _bad_private_key_error(
             "the key has a password; remove it with: openssl pkey"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise _bad_private_key_error(
             "the certificate's private key is missing; add it as PEM"
         ) from None

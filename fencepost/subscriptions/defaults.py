@@ -5,8 +5,6 @@ all ask this module. A signature's options depend on its scheme, so they go toge
 ``InstallationConventions.fill_signature_defaults``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """SSRF protection: which IP addresses webhooks may be sent to."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

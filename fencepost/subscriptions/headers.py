@@ -1,7 +1,5 @@
 """Which headers a subscription or an installation may add to a request."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -5,8 +5,6 @@ format of ``apply``, the constraints in the API's schema and the reference docs.
 options, and the secret fields, are in ``spec.py``.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

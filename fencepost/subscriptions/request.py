@@ -1,7 +1,5 @@
 """Builds a request's headers, both for sending and for display."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

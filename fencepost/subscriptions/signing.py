@@ -19,8 +19,6 @@ Receivers hold only the public key (``whpk_``).
 Sources: Standard Webhooks 1.0; the webhook documentation of Stripe, GitHub, Shopify and Svix.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 from collections.abc import Mapping, Sequence

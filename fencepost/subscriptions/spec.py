@@ -1,7 +1,5 @@
 """Validates the fields of new and updated subscriptions, including their custom headers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from types import EllipsisType

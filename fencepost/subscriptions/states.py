@@ -5,8 +5,6 @@ read ``CHANGES``. A tenant's pause is no state of its subscriptions: it holds th
 leaves them as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple

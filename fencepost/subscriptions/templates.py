@@ -4,8 +4,6 @@ A template is one line, such as ``X-Signature: sha256={signature sha256 hex}``. 
 conditions and no functions, and substituted values cannot inject line breaks.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re

@@ -1,7 +1,5 @@
 """Validates endpoint URLs, parsing them the same way as the sender."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
@@ -215,7 +213,7 @@ def _non_ascii_error_message(text: str) -> str:
         host = urlsplit(text).hostname or ""
         if not host.isascii():
             return f"write the host in its ASCII form, {idna.encode(host).decode('ascii')}"
-    except (ValueError, UnicodeError):
+    except ValueError, UnicodeError:
         return "the host is not a valid DNS name"
     return "percent-encode non-ASCII characters"
 

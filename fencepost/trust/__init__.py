@@ -3,8 +3,6 @@
 Python's defaults differ between its versions and builds, so every option is set explicitly.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Any, Final
 

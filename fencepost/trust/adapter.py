@@ -1,7 +1,5 @@
 """Applies the TLS rules to a session of ``requests``."""
 
-from __future__ import annotations
-
 import ssl
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Loads PEM text into TLS contexts without writing it to disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Logging in by password or link, throttling of failed logins, and session expiry."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager

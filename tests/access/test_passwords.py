@@ -1,7 +1,5 @@
 """Password hashing: its parameters, length limits, and the limit on concurrent hashes."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

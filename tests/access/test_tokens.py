@@ -1,7 +1,5 @@
 """API tokens: authentication, expiry, revocation and scopes."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Adding users, changing their roles and passwords, and disabling them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import uuid4

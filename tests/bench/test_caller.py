@@ -1,7 +1,5 @@
 """The benchmark's HTTP client, and the arithmetic on its results."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import closing, contextmanager

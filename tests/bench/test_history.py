@@ -1,7 +1,5 @@
 """The synthetic history of ``benchmarks/history.py`` is consistent with what workers write."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The benchmark's generated payloads, and its files of real ones."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Request rates and CPU costs from a benchmark's samples, with and without warm-up."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.bench.results import ProgressAndCpuSample, ProgressSampleSeries

@@ -1,7 +1,5 @@
 """Throughput and latency that ``fencepost bench`` computes from a trail with known times."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 from uuid import UUID

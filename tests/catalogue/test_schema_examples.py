@@ -1,7 +1,5 @@
 """Generating an example payload from a JSON Schema."""
 
-from __future__ import annotations
-
 import jsonschema_rs
 import pytest
 

@@ -1,7 +1,5 @@
 """Commands against the test's own database."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.commands import Commands, Environ

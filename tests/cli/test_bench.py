@@ -1,7 +1,5 @@
 """Short runs of ``fencepost bench``, with real processes, report every documented figure."""
 
-from __future__ import annotations
-
 import json
 import ssl
 

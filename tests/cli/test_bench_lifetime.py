@@ -1,7 +1,5 @@
 """``fencepost bench --part lifetime``: its costs, its database delay and its own database."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Processes in a container, where the platform may signal every process repeatedly."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """``fencepost delivery``, ``fencepost event`` and ``fencepost stats``."""
 
-from __future__ import annotations
-
 import re
 import uuid
 

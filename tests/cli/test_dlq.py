@@ -1,7 +1,5 @@
 """``fencepost dlq``: listing dead letters, and bulk replays and discards with confirmation."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

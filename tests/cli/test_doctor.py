@@ -1,7 +1,5 @@
 """``fencepost doctor`` reports each problem, and none on a healthy installation."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import timedelta

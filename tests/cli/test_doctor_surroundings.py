@@ -1,7 +1,5 @@
 """``fencepost doctor`` on bloat, replication slots, replicas, egress and newer schemas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``fencepost user`` and ``fencepost token``."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

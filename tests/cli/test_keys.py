@@ -1,7 +1,5 @@
 """``fencepost keys``: listing, generating and rotating encryption keys."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Oversized input is rejected before it is fully read or parsed."""
 
-from __future__ import annotations
-
 import io
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """The worker and the dashboard log one logfmt or JSON line per record, in UTC."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

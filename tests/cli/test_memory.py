@@ -1,7 +1,5 @@
 """Each process imports only what it uses, which decides its memory and how soon it starts."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``fencepost publish`` and ``fencepost migrate``."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from uuid import UUID

@@ -1,7 +1,5 @@
 """What holds for every command: help with examples, errors of one line, exit statuses."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sharing a database with an application that has migrations of its own."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 import sqlalchemy as sa

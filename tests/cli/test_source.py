@@ -1,7 +1,5 @@
 """``fencepost source``, and sources in ``apply``, ``export`` and ``doctor``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """``source add``, ``source edit``, ``doctor`` and ``apply`` inspect a source's outbox table."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.relay import Application

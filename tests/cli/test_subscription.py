@@ -1,7 +1,5 @@
 """``fencepost subscription``."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workers and dashboards under systemd: notifications and journal priorities."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import select

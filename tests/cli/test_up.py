@@ -1,7 +1,5 @@
 """``fencepost up``, ``demo`` and ``worker`` as real programs that leave nothing behind."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

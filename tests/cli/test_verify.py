@@ -1,7 +1,5 @@
 """``fencepost verify``: its output, its exit status, and which rows it checks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import timedelta

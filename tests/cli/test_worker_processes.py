@@ -1,7 +1,5 @@
 """``fencepost worker --processes N``: restarting dead workers, and draining on a stop."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

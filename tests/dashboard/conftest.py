@@ -1,7 +1,5 @@
 """Fixtures: the dashboard's application on the test's database, and logged-in clients."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any

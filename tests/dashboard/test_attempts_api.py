@@ -1,7 +1,5 @@
 """Attempts, responses and payloads in the API: the roles that may read them, and auditing."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

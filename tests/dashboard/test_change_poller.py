@@ -1,7 +1,5 @@
 """The change poller reports every commit once, however late, and can resume from a mark."""
 
-from __future__ import annotations
-
 import psycopg
 from flask import Flask
 

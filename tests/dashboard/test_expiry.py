@@ -1,7 +1,5 @@
 """Workers discard the dead letters that can never be sent or are too old."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from datetime import timedelta

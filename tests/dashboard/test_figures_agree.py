@@ -1,7 +1,5 @@
 """Every figure is computed straight from the trail, and compared with each place that shows it."""
 
-from __future__ import annotations
-
 import html
 import re
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A resubmitted form or a repeated command creates no duplicate."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The Grafana dashboard follows Grafana's schema, and its metrics exist."""
 
-from __future__ import annotations
-
 import json
 import re
 from enum import Enum

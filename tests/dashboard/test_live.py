@@ -1,7 +1,5 @@
 """Live updates: the stream hub on a real database, and its server-sent event streams."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The Prometheus metrics at /metrics, and the bundled alert rules."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -3,8 +3,6 @@
 The simulation searches for such cases at random. These are regression tests for known ones.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """Every reason for a waiting or failed delivery shows in health, metrics, doctor and alerts."""
 
-from __future__ import annotations
-
 import ast
 import math
 import re

@@ -1,7 +1,5 @@
 """Listing, retrying and discarding a source's refused rows through ``/api/v1/sources``."""
 
-from __future__ import annotations
-
 from typing import get_args, get_type_hints
 
 import pytest

@@ -1,7 +1,5 @@
 """Pages, the API, metrics, alerts and doctor agree on a source's health."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.health.alerts import find_source_breaches

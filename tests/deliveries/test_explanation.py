@@ -1,7 +1,5 @@
 """The text that explains a delivery's state, its failures and delays, and its next step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from uuid import UUID

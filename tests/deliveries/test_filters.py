@@ -1,7 +1,5 @@
 """Parsing, validating and serializing DeliveryFilter."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 

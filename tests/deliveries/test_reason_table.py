@@ -1,7 +1,5 @@
 """Each reason has the words that its readers need, and customers get none of an operator's."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.deliveries import customer_wording

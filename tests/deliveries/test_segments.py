@@ -1,7 +1,5 @@
 """Splitting the time between two trail rows into segments, for every state."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 

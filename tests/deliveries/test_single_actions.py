@@ -1,7 +1,5 @@
 """Replaying and discarding a single delivery, and the audit entries that both write."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

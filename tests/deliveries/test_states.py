@@ -1,7 +1,5 @@
 """Invariants of the table of delivery state transitions."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Formatting timestamps for display."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 from fencepost.text import format_timestamp

@@ -1,7 +1,5 @@
 """A trail becomes segments that add up, whatever happened to the delivery."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

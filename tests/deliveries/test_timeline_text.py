@@ -1,7 +1,5 @@
 """Formatting a delivery's trail as lines of text."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 

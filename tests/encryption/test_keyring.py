@@ -1,7 +1,5 @@
 """Keyrings: parsing without revealing keys, choosing the key to use, and MACs."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

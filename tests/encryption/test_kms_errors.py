@@ -1,7 +1,5 @@
 """The KMS client's requests, and how it turns AWS errors into messages with advice."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import traceback

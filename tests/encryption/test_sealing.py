@@ -1,7 +1,5 @@
 """The sealed blob format: a blob unseals only unchanged, and only in its own context."""
 
-from __future__ import annotations
-
 import zlib
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Each row of a source goes to its tenant's node, also during a move."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import psycopg

@@ -1,7 +1,5 @@
 """A worker's relays share a few connections to each node."""
 
-from __future__ import annotations
-
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.worker.relay.link import MAX_CONNECTIONS_PER_NODE
 from fencepost.worker.worker import Worker

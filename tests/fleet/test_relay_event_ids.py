@@ -1,7 +1,5 @@
 """Rows that share an event id get ids of their own, also on different nodes."""
 
-from __future__ import annotations
-
 from support.relay import Application, Relaying
 from support.waiting import eventually
 

@@ -1,7 +1,5 @@
 """Short soaks of three nodes; ``make soak-fleet`` and ``make soak-relay`` are the long ones."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

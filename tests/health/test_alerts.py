@@ -1,7 +1,5 @@
 """Alerts open for lasting problems, but not for brief ones or for their own failed deliveries."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 ``TEST_MODEL`` sets the number of seeds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

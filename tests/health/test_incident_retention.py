@@ -1,7 +1,5 @@
 """How long incidents are kept."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from fencepost.store.configuration import tenants

@@ -1,7 +1,5 @@
 """The rules for when an incident opens, pauses its endpoint and ends."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 

@@ -1,7 +1,5 @@
 """An upgrade keeps ongoing incidents, and does not repeat their notices."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import closing

@@ -1,7 +1,5 @@
 """E-mail to customers and operators, through a real SMTP server."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

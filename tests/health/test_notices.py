@@ -1,7 +1,5 @@
 """Customers get one notice when an endpoint is paused or keeps failing."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An endpoint is paused after five days without a success, and only then."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

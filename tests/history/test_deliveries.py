@@ -1,7 +1,5 @@
 """Reading deliveries from the store: pagination, list filters, counts and trails."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Erasing an event deletes its payload and responses, and keeps its trails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID

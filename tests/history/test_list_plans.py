@@ -4,8 +4,6 @@ The plans are those of the real calls, as auto_explain reports them, over 300,00
 of 101 subscriptions with their trails: mostly delivered, some dead, some waiting, few leased.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Delivery phases: the list filter and ``delivery_phase`` agree."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

@@ -1,7 +1,5 @@
 """Retention deletes old, finished events with all their rows, and keeps unfinished events whole."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from datetime import timedelta

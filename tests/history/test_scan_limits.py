@@ -1,7 +1,5 @@
 """With an unindexed filter, a page stops at the scan limit and the next page continues there."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from itertools import product

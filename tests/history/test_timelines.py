@@ -1,7 +1,5 @@
 """``read_detailed_delivery``: a delivery's timeline, its pages, and what the delivery waits for."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4

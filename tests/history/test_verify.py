@@ -1,7 +1,5 @@
 """The rules of ``verify`` pass on a valid history, and each detects deliberate corruption."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta

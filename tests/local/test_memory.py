@@ -1,7 +1,5 @@
 """How the embedded server sizes ``shared_buffers``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

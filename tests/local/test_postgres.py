@@ -1,7 +1,5 @@
 """The embedded PostgreSQL: its permissions, sharing between processes, recovery and errors."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

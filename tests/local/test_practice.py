@@ -1,7 +1,5 @@
 """The practice receiver's port."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.errors import SettingsError

@@ -1,7 +1,5 @@
 """The supervisor restarts its processes, stops them gracefully, and leaves none running."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

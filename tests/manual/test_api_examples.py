@@ -1,7 +1,5 @@
 """The API's recorded examples are repeatable, independent of each other, and plausible."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import datetime

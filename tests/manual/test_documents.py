@@ -1,7 +1,5 @@
 """The documentation: generated parts are current, links resolve, and the site builds."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The commands and settings that the documents mention exist."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

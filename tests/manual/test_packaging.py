@@ -1,7 +1,5 @@
 """The wheel and the sdist work without the checkout, and the tutorial runs with them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Every CHECK constraint rejects an invalid row, without help from the triggers."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import psycopg

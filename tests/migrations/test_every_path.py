@@ -5,8 +5,6 @@ after it are explored. A ``Place`` has only the columns that affect later steps,
 leaves a few hundred places.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta

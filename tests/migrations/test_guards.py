@@ -1,7 +1,5 @@
 """Triggers and constraints reject illegal changes to deliveries and trails, even by a superuser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from itertools import product

@@ -1,7 +1,5 @@
 """Migrating without a superuser: each refusal names the missing right, and its advice works."""
 
-from __future__ import annotations
-
 import re
 import uuid
 

@@ -1,7 +1,5 @@
 """Migrations stay compatible with earlier releases, limit their lock waits and run one by one."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Each database role has only the privileges that its program needs."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Deliveries that had no OAuth2 token, as this release and the one before read them."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 

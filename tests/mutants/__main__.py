@@ -5,8 +5,6 @@ interrupted run resumes as long as the code is unchanged. After a change, the te
 killed a mutant runs first.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

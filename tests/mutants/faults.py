@@ -1,7 +1,5 @@
 """Realistic bugs, each made by replacing one piece of code with another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple

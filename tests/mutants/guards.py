@@ -1,7 +1,5 @@
 """Mutants that each remove an SQL guard, a state transition, a CHECK or a trigger."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

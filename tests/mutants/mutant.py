@@ -1,7 +1,5 @@
 """The ``Mutant`` record, and the test files that many mutants name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

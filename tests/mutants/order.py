@@ -1,7 +1,5 @@
 """A pytest plugin that runs the likeliest tests first. It leaves none out."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

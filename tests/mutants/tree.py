@@ -1,7 +1,5 @@
 """Runs mutants in a copy of the repository, so that the working tree is never changed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

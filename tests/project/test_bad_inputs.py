@@ -1,7 +1,5 @@
 """The catalogue of bad inputs and the tests that refer to it agree."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.bad_inputs import BAD_INPUTS, table

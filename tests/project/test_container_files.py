@@ -1,7 +1,5 @@
 """Quick checks of the container files. tests/system/deploy runs them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

@@ -1,7 +1,5 @@
 """Every entry of the fault and case catalogues has tests, or a reason for having none."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.catalogue import CASES, FAULTS, Trial

@@ -1,7 +1,5 @@
 """The mutations of `make mutants` still apply to the current code."""
 
-from __future__ import annotations
-
 import builtins
 import re
 from symtable import symtable

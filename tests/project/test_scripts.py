@@ -1,7 +1,5 @@
 """The Makefile's setup scripts find their prerequisites, or say which are missing."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

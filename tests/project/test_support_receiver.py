@@ -1,7 +1,5 @@
 """The scripted HTTP receiver that other tests use."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

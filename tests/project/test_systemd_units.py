@@ -1,7 +1,5 @@
 """The systemd units are valid and sandboxed."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The argument types that ``publish`` and the SQL functions accept, convert or reject."""
 
-from __future__ import annotations
-
 import json
 from datetime import date
 from decimal import Decimal

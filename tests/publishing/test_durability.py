@@ -1,7 +1,5 @@
 """Acknowledged writes are on disk, even where ``synchronous_commit`` is off."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 from psycopg import sql

@@ -1,7 +1,5 @@
 """The NDJSON parser keeps payload bytes unchanged, and accepts the same texts as ``json``."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """``publish`` rejects a connection of an unsupported driver, and suggests the SQL function."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Validation and encoding of payloads, event types, content types and idempotency keys."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, timedelta

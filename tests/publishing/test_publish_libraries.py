@@ -1,7 +1,5 @@
 """With every supported library, an event exists exactly when its transaction commits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

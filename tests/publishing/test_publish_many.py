@@ -1,7 +1,5 @@
 """A batch is published as a whole or not at all, in its order."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

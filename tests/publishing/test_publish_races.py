@@ -1,7 +1,5 @@
 """Concurrent publishes with the same idempotency key create one event."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import pairwise

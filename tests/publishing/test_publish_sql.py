@@ -1,7 +1,5 @@
 """The SQL publish functions: what they accept, store and reject, and which roles may call them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """Publishing for a tenant: validation, idempotency keys, isolation and fair fan-out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import nullcontext
 from functools import partial

@@ -104,7 +104,7 @@ def test_dataclass_that_pydantic_cannot_describe_is_refused_only_if_it_has_a_rul
 def test_rule_is_found_once_its_annotation_can_be_resolved(monkeypatch):
     @dataclass
     class Payment:
-        card: "DefinedLater"  # noqa: F821
+        card: DefinedLater  # noqa: F821
 
     assert sent(Payment("")) == {"card": ""}
     monkeypatch.setitem(globals(), "DefinedLater", Masked)

@@ -1,7 +1,5 @@
 """The errors that ``publish`` raises when the schema or the producer role is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 

@@ -1,7 +1,5 @@
 """Applications test what they publish as ``docs/guides/testing.md`` says."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The producer's trace context is stored with the event and sent to the receiver."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from pathlib import Path

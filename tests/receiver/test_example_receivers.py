@@ -1,7 +1,5 @@
 """The example receivers run unmodified, verify signatures and ignore duplicates."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """``Inbox`` lets a receiver process each event once, with any library and concurrent requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``receiver.verify`` accepts Fencepost's signatures, and agrees with the schemes' libraries."""
 
-from __future__ import annotations
-
 import hmac
 import subprocess
 import sys

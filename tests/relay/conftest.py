@@ -1,7 +1,5 @@
 """A source called billing, in a database of its own."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.relay import Application, Relaying

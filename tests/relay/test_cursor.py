@@ -1,7 +1,5 @@
 """The cursor against a model of PostgreSQL: a read never skips a committed row for a later one."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

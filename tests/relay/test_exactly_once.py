@@ -1,7 +1,5 @@
 """Each committed row becomes one event, in order, despite late commits, crashes and restores."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import psycopg

@@ -1,7 +1,5 @@
 """Cleaning up relayed rows loses none that changed, shares an id or has a preset ``relayed_at``."""
 
-from __future__ import annotations
-
 import json
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """A failing relay reports its problem, backs off, and gives up its lease to another worker."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta

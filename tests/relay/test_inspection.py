@@ -1,7 +1,5 @@
 """Inspection finds problems with an outbox table, and the SQL that it suggests fixes them."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from datetime import UTC, datetime, timedelta

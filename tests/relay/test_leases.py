@@ -1,7 +1,5 @@
 """One worker relays a source, and one that has lost the lease writes nothing."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -3,8 +3,6 @@
 A relay announces itself with a badge: the ``application_name`` of its connection to the source.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

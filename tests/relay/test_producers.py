@@ -1,7 +1,5 @@
 """``publish`` and ``fencepost.testing`` with FENCEPOST_OUTBOX."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import uuid

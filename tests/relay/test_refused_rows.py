@@ -1,7 +1,5 @@
 """An invalid outbox row is stored as refused, with its reason, and does not block other rows."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from datetime import timedelta

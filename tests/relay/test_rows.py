@@ -1,7 +1,5 @@
 """How the relay turns the columns of an outbox row into an event."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import UTC, datetime, timedelta
 

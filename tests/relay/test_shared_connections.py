@@ -1,7 +1,5 @@
 """A worker's relays share a few connections to our database."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError

@@ -1,7 +1,5 @@
 """Different rows that share an event id are each relayed or refused; duplicates are one event."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """A source's required privileges, the relay's load on it, and its reported status."""
 
-from __future__ import annotations
-
 import socket
 import uuid
 from dataclasses import replace

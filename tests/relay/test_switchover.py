@@ -1,7 +1,5 @@
 """Which of a URL's hosts the relay connects to."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict, make_conninfo

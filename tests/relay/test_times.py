@@ -1,7 +1,5 @@
 """A relayed event keeps its publish time, and a wrong source clock never makes that earlier."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

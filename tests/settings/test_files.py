@@ -1,7 +1,5 @@
 """Settings files that several programs share, and the files that they name."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Loading settings: defaults, validation, files, and keeping secrets out of messages."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import threading

@@ -1,7 +1,5 @@
 """Dead letters grouped by cause: counted live in a small DLQ, and cached in a large one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Metrics and time series are the same whether rollups are stored by minute, hour or longer."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A histogram's percentiles stay within the stated error of the exact ones, merged or not."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

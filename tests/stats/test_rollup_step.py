@@ -1,7 +1,5 @@
 """The worker's rollup step: its interval, lock, batches and sums."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from datetime import timedelta

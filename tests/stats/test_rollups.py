@@ -1,7 +1,5 @@
 """Rollups count each trail row once, in any commit order and with any number of workers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta

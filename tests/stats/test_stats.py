@@ -1,7 +1,5 @@
 """``read_time_window_stats``: the counts, rates and durations of a time window."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A tenant's figures, backlog and alerts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from fencepost.health.alerts import AlertKind

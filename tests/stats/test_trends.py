@@ -1,7 +1,5 @@
 """The backlog's history follows from the rollups, and its trend from the last minutes."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Splitting a window of whole hours into rollup periods: hours, days and weeks."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Arrays that we encode in PostgreSQL's binary format are decoded correctly by the server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any

@@ -1,7 +1,5 @@
 """Migrating, publishing and delivering work with unusual database settings and encodings."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from uuid import uuid4
 

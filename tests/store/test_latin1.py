@@ -1,7 +1,5 @@
 """A LATIN1 database can store Fencepost's own text. User input outside LATIN1 is rejected."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

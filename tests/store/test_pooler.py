@@ -1,7 +1,5 @@
 """Fencepost behind a real PgBouncer in transaction mode."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Responses of chat services are interpreted as each service documents them."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 

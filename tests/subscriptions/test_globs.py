@@ -1,7 +1,5 @@
 """Event type globs: validation, and translation to SQL LIKE patterns."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Subscriptions cannot reach Fencepost's own addresses and ports, even in an allowed network."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

@@ -1,7 +1,5 @@
 """Signatures are those that the receivers' own libraries accept."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """``check_single_line_text`` normalizes white space and rejects invalid text."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

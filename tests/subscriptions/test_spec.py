@@ -1,7 +1,5 @@
 """Parsing and validating the fields of a new subscription, and of a change to one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any

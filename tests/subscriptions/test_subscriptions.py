@@ -1,7 +1,5 @@
 """Subscriptions in the store: adding, changing, pausing, removing, secrets and test events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The table of routes and required roles, generated from the route declarations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A test's mark ``bad_input`` says which of them it tries.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

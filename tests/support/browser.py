@@ -1,7 +1,5 @@
 """Chromium fixtures, and checks of pages for console errors and accessibility violations."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A client that can make a valid request to any route, and data to ask it about."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from uuid import uuid4

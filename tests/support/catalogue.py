@@ -13,8 +13,6 @@ is a subject, a trial with its number and a note, and a test: in ``test_crashes.
 
 # ruff: noqa: E501 - a test's name stays on one line
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Mapping, Sequence

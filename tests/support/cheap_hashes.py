@@ -1,7 +1,5 @@
 """Make password hashing take 1 ms instead of 200 ms in tests. Subprocesses are unaffected."""
 
-from __future__ import annotations
-
 from argon2 import PasswordHasher
 
 from fencepost.access import passwords

@@ -1,7 +1,5 @@
 """Helpers for running commands, in this process or in a shell."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

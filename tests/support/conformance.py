@@ -3,8 +3,6 @@
 Schemathesis loads this module through ``SCHEMATHESIS_HOOKS``.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import re

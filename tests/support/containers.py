@@ -1,7 +1,5 @@
 """Builds and runs images without a container engine: Debian roots, chroot and namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

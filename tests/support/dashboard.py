@@ -1,7 +1,5 @@
 """Runs the dashboard as a real server, and has clients for its API, portal and pages."""
 
-from __future__ import annotations
-
 import html
 import re
 import signal

@@ -1,7 +1,5 @@
 """A dashboard that dies once, between committing an event and responding."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Example data and URLs for every page. A page without an example fails the tests."""
 
-from __future__ import annotations
-
 from typing import Final
 from uuid import UUID, uuid4
 

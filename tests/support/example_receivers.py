@@ -1,7 +1,5 @@
 """Runs the receivers in ``examples/`` as real servers on loopback."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Factories for database rows, with defaults for everything a test leaves out."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime

@@ -5,8 +5,6 @@ the root file and prints its URL. SIGUSR1 stops the failures. Before responding 
 delivery, ``webhook-id``, attempt, token, status (0 for no response) and path.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

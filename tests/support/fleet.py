@@ -1,7 +1,5 @@
 """Fleets of real servers. Each starts from a copy of one migrated data folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The Grafana dashboard's file."""
 
-from __future__ import annotations
-
 import json
 
 from support import ROOT

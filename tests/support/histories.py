@@ -1,7 +1,5 @@
 """Seeded random histories of user actions, run in a ``World``. A failing history is shrunk."""
 
-from __future__ import annotations
-
 import random
 import traceback
 from collections import Counter

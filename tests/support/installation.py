@@ -1,7 +1,5 @@
 """A complete installation: real processes, a database and receivers."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -4,8 +4,6 @@ Call ``check(conn, receiver.requests)`` at the end of a test. Without requests, 
 are skipped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta

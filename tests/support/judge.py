@@ -4,8 +4,6 @@ Like the ledger, it imports nothing of the product. It reads the API and the pag
 Where the manual leaves a choice, such as whether one failure is an incident, both answers pass.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """A local AWS KMS (moto) that counts calls and can be made to fail."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

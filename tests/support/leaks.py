@@ -1,7 +1,5 @@
 """Detects leaks by using marker strings as secrets and then searching for them."""
 
-from __future__ import annotations
-
 import base64
 import re
 import subprocess

@@ -4,8 +4,6 @@ The simulation checks all that the product reports against this ledger. So it im
 the product and reads none of its tables: its few rules are the manual's promises.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ has the same owner as itself.
 PYTEST_DONT_REWRITE, because helpers import this module before pytest loads it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

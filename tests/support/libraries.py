@@ -4,8 +4,6 @@ As a program, ``libraries.py NAME`` publishes one event to ``DATABASE_URL`` with
 prints "published" and waits to be killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """A dashboard with a running worker and receiver, for browser tests of live updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Runs long-lived commands such as ``fencepost up`` as subprocesses."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

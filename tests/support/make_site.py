@@ -1,7 +1,5 @@
 """The fixture that starts dashboards for tests in a browser."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 

@@ -4,8 +4,6 @@ Hosts are network namespaces and need root. Each is held by a process that exits
 process, which also removes its interfaces, addresses and routes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

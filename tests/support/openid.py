@@ -1,7 +1,5 @@
 """An OpenID provider on loopback: Authlib's server with users in memory, and faults on demand."""
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

@@ -1,7 +1,5 @@
 """A subscription with every option, and deliveries that show them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any

@@ -4,8 +4,6 @@ It has the settings that ``setup`` writes, and numbers as tenant ids. Its worker
 ``ledger`` has what its receivers got.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

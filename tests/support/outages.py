@@ -1,7 +1,5 @@
 """Receivers for a ``Simulation``, which record requests and respond as the test chooses."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import datetime
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Each function yields its findings as sentences.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections import Counter

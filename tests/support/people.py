@@ -5,8 +5,6 @@ would, writes into the ledger what was asked for, and returns a sentence for the
 there was nothing to do. A button's number is checked against the ledger before it is pressed.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re

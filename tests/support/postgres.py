@@ -1,7 +1,5 @@
 """PostgreSQL helpers: crashes, standbys, dumps, PgBouncer and query plans."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

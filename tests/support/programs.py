@@ -1,7 +1,5 @@
 """Runs workers, receivers and earlier releases as subprocesses, with optional fault injection."""
 
-from __future__ import annotations
-
 import atexit
 import base64
 import json

@@ -1,7 +1,5 @@
 """A real tinyproxy on loopback, which wants a password and opens tunnels to certain ports."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Random faults: killed and frozen workers, and database outages."""
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

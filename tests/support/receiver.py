@@ -7,8 +7,6 @@ prints its URL. ``POST /-/script`` replaces the script, and ``POST /-/release`` 
 requests.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

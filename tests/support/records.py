@@ -1,7 +1,5 @@
 """Makes users, subscriptions and deliveries in any state, by running a worker's steps."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

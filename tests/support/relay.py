@@ -1,7 +1,5 @@
 """An application's database with an outbox, and relays that a test steps by hand."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Sample payloads (hostile, generated and real) and trace headers."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

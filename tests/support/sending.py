@@ -1,7 +1,5 @@
 """Creates validated subscriptions, and runs a real worker that trusts the test's CA."""
 
-from __future__ import annotations
-
 import ssl
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Verifies signatures with both the scheme's own library and ours."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -5,8 +5,6 @@ The database, statements and steps are real. ``Witness`` checks each request as 
 customers who use the dashboard, and ``judge`` checks what it tells them.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence

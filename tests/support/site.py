@@ -1,7 +1,5 @@
 """One stepped worker in a database of its own, with a tenant called small."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Seeded histories of a small installation: a few quiet customers, and a bad day or two."""
 
-from __future__ import annotations
-
 import random
 from contextlib import contextmanager
 from math import ceil, inf

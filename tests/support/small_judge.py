@@ -4,8 +4,6 @@ Each promise is a function of the ledger and an endpoint. It yields the time and
 each breach. Nothing of the product is imported.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise, product
 from math import inf

@@ -4,8 +4,6 @@ It is read once the history is over and every retry has ended. So an event that 
 was given up. Times are seconds since the history began. Nothing of the product is imported.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property

@@ -3,8 +3,6 @@
 These promises join those of ``small_judge``. Nothing of the product is imported.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise, product
 from math import inf

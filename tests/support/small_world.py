@@ -3,8 +3,6 @@
 It reads the product's tables only to find that moment. The ledger gets what people can see.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from datetime import datetime
 from functools import partial

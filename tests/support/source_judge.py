@@ -1,7 +1,5 @@
 """Checks a source's reported state and relayed rows against the ``SourceWorld``'s record."""
 
-from __future__ import annotations
-
 import re
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Adds a source database to a ``Simulation``, on the same clock, and records inserted rows."""
 
-from __future__ import annotations
-
 import itertools
 import uuid
 from contextlib import ExitStack, closing, suppress

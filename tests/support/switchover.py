@@ -1,7 +1,5 @@
 """An application's two servers, which take turns as the primary."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 It gives servers on loopback a name and a certificate, and refuses all other names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import sys

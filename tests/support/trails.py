@@ -1,7 +1,5 @@
 """Scripted and random delivery trails, for testing timelines and statistics."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

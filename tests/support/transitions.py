@@ -1,7 +1,5 @@
 """Moves deliveries to any state using the worker's own statements."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence

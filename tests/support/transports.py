@@ -1,7 +1,5 @@
 """A blocking client for each HTTP transport, and raw socket servers to test it against."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Fixtures: the dashboards of an ordinary installation, and of the demo's busy one."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass
 from types import SimpleNamespace

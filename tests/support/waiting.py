@@ -1,19 +1,14 @@
 """Polling for a condition with a timeout, and a fake clock."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 LIMIT = 60.0
 """The default timeout in seconds, which is ample even on a busy machine."""
 
 
-def eventually(condition: Callable[[], T], *, within: float = LIMIT) -> T:
+def eventually[T](condition: Callable[[], T], *, within: float = LIMIT) -> T:
     """Poll ``condition`` until it returns a true value, and return that value."""
     began = time.monotonic()
     while not (found := condition()):

@@ -1,7 +1,5 @@
 """Firefox and WebKitGTK as Debian ships them. Playwright drives only its own builds of those."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Runs a whole worker in the test's process, either in a thread or step by step."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

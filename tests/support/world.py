@@ -3,8 +3,6 @@
 The world advances the clock, and writes into the ledger what receivers and mailboxes get.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import os

@@ -1,7 +1,5 @@
 """StepLoopThread repeats its step, survives exceptions, and stops on request."""
 
-from __future__ import annotations
-
 import random
 import threading
 

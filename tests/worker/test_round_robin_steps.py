@@ -1,7 +1,5 @@
 """RoundRobinSteps runs several steps in one loop, each when it is due."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.errors import QueryCanceled
 

@@ -1,7 +1,5 @@
 """The worker's HTTP server for /metrics and /healthz."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import urllib.error

@@ -1,7 +1,5 @@
 """The notifications and watchdog pings that a worker sends to systemd."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

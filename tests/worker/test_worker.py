@@ -1,7 +1,5 @@
 """A whole worker, in this process, from a producer's commit to the receiver and back."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Iterator

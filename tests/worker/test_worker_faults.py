@@ -1,7 +1,5 @@
 """How a worker handles refused writes, schema changes and database outages."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """What a background job is, and their supervisor. ``schedule`` lists the jobs."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

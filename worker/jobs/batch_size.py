@@ -1,7 +1,5 @@
 """Makes a step's batches smaller after a failure, so that the same batch cannot fail for good."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

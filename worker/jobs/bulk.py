@@ -3,15 +3,13 @@
 Every worker runs them. The lock on the bulk action's row assigns each batch to one worker.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 import psycopg
@@ -43,10 +41,8 @@ PAUSE_TO_BATCH_TIME_RATIO = 0.2
 SLOW_DISCARD_LOOKS: Final = 200_000
 """How many deliveries a batch of a discard reads, once one of its batches has timed out."""
 
-BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
-
-def run_next_batch(
+def run_next_batch[BulkActionT: BulkAction](
     conn: Connection[Any],
     action: BulkActionT,
     run_batch: Callable[[Connection[Any], BulkActionT], BulkActionT],

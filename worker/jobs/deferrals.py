@@ -1,7 +1,5 @@
 """The step that probes endpoints that are down, and lets deliveries go when their wait is over."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

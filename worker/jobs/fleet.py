@@ -1,7 +1,5 @@
 """A worker's jobs in a fleet: reporting to the owner, fetching holds, ending interrupted moves."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from contextlib import closing, suppress

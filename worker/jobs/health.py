@@ -1,7 +1,5 @@
 """Background steps for endpoints in trouble: incidents, and their alerts and notices."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

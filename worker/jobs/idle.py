@@ -1,7 +1,5 @@
 """Makes an idle worker "quiet": its steps then poll the database much less often."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

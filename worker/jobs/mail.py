@@ -1,7 +1,5 @@
 """Sends the queued e-mail. A worker imports this module only if it has a mail server."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The step that checks payloads against their types' JSON Schemas, independently of delivery."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable
@@ -117,7 +115,7 @@ class PayloadSchemaCheckStep:
                     content_type=event.content_type,
                     event_type=event.event_type,
                 )
-            except (KeyUnavailableError, UndecryptableError):
+            except KeyUnavailableError, UndecryptableError:
                 skipped.append((event, "not checked: the worker could not decrypt the payload"))
             else:
                 subject = InputEvent(

@@ -1,7 +1,5 @@
 """The step that rebuilds bloated indexes. Workers have that right from PostgreSQL 17 on."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

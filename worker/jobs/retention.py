@@ -1,7 +1,5 @@
 """The step that deletes old events: the size of its batches, and its rests."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from datetime import timedelta

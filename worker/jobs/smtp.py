@@ -1,7 +1,5 @@
 """Sends a message by SMTP, and classifies a rejection as permanent or worth retrying."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import smtplib

@@ -1,7 +1,5 @@
 """Background steps that all workers share: rollups, erasure, DLQ counts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A relay's claim to be its table's only reader. ``fencepost.relay.readers`` explains how."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """A relay's work beside new rows: it retries refused rows, and deletes those that were kept."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final

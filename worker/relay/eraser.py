@@ -3,8 +3,6 @@
 The table has no index but the id, so one scan, in steps, serves all the erasures that are queued.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

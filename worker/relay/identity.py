@@ -1,7 +1,5 @@
 """Finds out which rows of a batch are stored already, and gives each of the others a free id."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

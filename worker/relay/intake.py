@@ -1,7 +1,5 @@
 """Writes a batch of outbox rows as events on their tenants' nodes, or records them as refused."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import defaultdict
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 import psycopg
@@ -33,7 +31,6 @@ from fencepost.worker.relay.link import NodeConnections, NodePool
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
 MAX_BATCH_CHECK_SECONDS: Final = 1.0
@@ -182,7 +179,7 @@ class SourceEventWriter:
                     self._fence_and_recover_node(name)
         return prepared.now
 
-    def run_on_nodes(self, work: Callable[[Connection[Any]], T]) -> list[T]:
+    def run_on_nodes[T](self, work: Callable[[Connection[Any]], T]) -> list[T]:
         """Return what ``work`` returns on our database, and on each other node that answers."""
         results = []
         for name in (None, *(node.name for node in self._fleet if not node.is_here)):
@@ -371,7 +368,7 @@ class SourceEventWriter:
                 return intake.read_key(conn, row)
         except NodeUnreachableError:
             self.blocked[row.tenant or ""] = node
-        except (UnicodeError, psycopg.DataError):  # our encoding cannot have such a key
+        except UnicodeError, psycopg.DataError:  # our encoding cannot have such a key
             pass
         return None
 

@@ -1,7 +1,5 @@
 """Takes and renews the leases of sources, and runs a relay for each."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A relay's connections to its source and to other nodes, which a watchdog can abort."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Relays a source's waiting rows, a batch at a time, and measures its backlog."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from datetime import datetime

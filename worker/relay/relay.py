@@ -7,8 +7,6 @@ The relay polls. Logical decoding would need a replication right, and a slot tha
 disk while no worker runs. ``NOTIFY`` would need a trigger, and makes the producers' commits queue.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """The relay's one connection to its source."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Each claim visits some subscriptions or tenants, starting at a cursor. A "pass" 
 claims that visits all of them once.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -3,8 +3,6 @@
 Each thread serves one "lane": one queue for quick expressions, and one for slow ones.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

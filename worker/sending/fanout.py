@@ -1,7 +1,5 @@
 """The fan-out step, which turns committed events into deliveries, and its wake-up by NOTIFY."""
 
-from __future__ import annotations
-
 import logging
 import math
 import select
@@ -364,7 +362,7 @@ class FanOutStep:
                     if row.refs and any_expression_reads_refs(*texts)
                     else {}
                 )
-            except (KeyUnavailableError, UndecryptableError):
+            except KeyUnavailableError, UndecryptableError:
                 continue
             subject = InputEvent(
                 row.event_id, row.event_type, row.tenant, row.created_at, payload, refs

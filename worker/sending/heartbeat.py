@@ -1,7 +1,5 @@
 """The heartbeat, which renews this worker's leases, and the reaper, which reclaims expired ones."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Sequence

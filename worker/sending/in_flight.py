@@ -4,8 +4,6 @@ A "slot" is room for one open request. A subscription's "share" is how many slot
 "turn" is how many deliveries a tenant may start in one claim.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter
@@ -13,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from fencepost.caches import put_with_eviction
@@ -63,8 +61,6 @@ CONGESTED_AFTER_SECONDS: Final = 2.0
 
 _SLOTS_PER_SPARE_SLOT: Final = 32
 """A burst can fill the slots before it is known to hang, so a few are kept for that case."""
-
-_KeyT = TypeVar("_KeyT")
 
 
 @dataclass(slots=True)
@@ -380,9 +376,8 @@ class LeaseRegistry:
                 return False
             if (leased := self._leases.get(lease)) is None:
                 return False
-            return self._limit_hit_until.keys().isdisjoint(
-                (leased.claimed.subscription_id, leased.claimed.tenant)
-            )
+            limited = (leased.claimed.subscription_id, leased.claimed.tenant)
+            return not any(each in self._limit_hit_until for each in limited)
 
     def remove_leases(self, leases: Iterable[Lease]) -> list[UUID | None]:
         """Remove leases. Return each one's subscription id, or None if it is a test or unknown."""
@@ -570,6 +565,6 @@ class LeaseRegistry:
             _decrement_and_drop_if_zero(self._requests_by_tenant, claimed.tenant)
 
 
-def _decrement_and_drop_if_zero(counts: Counter[_KeyT], key: _KeyT) -> None:
+def _decrement_and_drop_if_zero[KeyT](counts: Counter[KeyT], key: KeyT) -> None:
     if remaining := counts.pop(key) - 1:
         counts[key] = remaining

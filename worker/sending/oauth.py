@@ -4,8 +4,6 @@ Getting a token is part of an attempt. If the token server issues none, the atte
 would with a 503, although nothing is sent to the endpoint.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """Limits the memory for large payloads: one copy of each, and a share of a budget per tenant."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

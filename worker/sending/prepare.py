@@ -1,7 +1,5 @@
 """Prepares claimed deliveries: decrypts them, attaches their expressions, drops unsendable ones."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Records why this worker releases deliveries unsent, for their subscriptions' health status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 from uuid import UUID

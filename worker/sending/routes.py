@@ -1,7 +1,5 @@
 """Turns failures into local errors while their route has an outage of our own."""
 
-from __future__ import annotations
-
 import logging
 import random
 from dataclasses import replace

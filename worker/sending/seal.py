@@ -1,7 +1,5 @@
 """Encrypts what reaches the fan-out in clear, and hashes references for the search."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

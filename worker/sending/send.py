@@ -1,7 +1,5 @@
 """Signs and sends requests, decides the outcome of each attempt, and logs it."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """The settle step: write the outcomes of leases in batches."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque
@@ -9,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -65,8 +63,6 @@ Starting the statement costs PostgreSQL as much as 25 of its rows.
 
 LONG_DELAY = timedelta(seconds=5)
 """A retry this far ahead needs no hurry: the regular polls of claims find it in time."""
-
-_ItemT = TypeVar("_ItemT")
 
 
 class OutcomeAwaitingWriteRetry(NamedTuple):
@@ -310,7 +306,7 @@ def _outcome_without_response(outcome: LeaseOutcome) -> LeaseOutcome:
     return replace(outcome, message="not recorded", detail={}, response=None)
 
 
-class BatchQueue(Generic[_ItemT]):
+class BatchQueue[ItemT]:
     """Multi-producer queue that one consumer drains in batches.
 
     The consumer is woken once per batch, because a wake-up costs more than handling an item. It
@@ -322,14 +318,14 @@ class BatchQueue(Generic[_ItemT]):
     ) -> None:
         self._target_size = enough
         self._linger_seconds = linger
-        self._items: deque[_ItemT] = deque()
+        self._items: deque[ItemT] = deque()
         self._is_urgent = False
         self._is_waiting = False
         self._wakeup = threading.Event()
         self.was_urgent = False
         """Whether an item could not wait when the last batch was taken."""
 
-    def put(self, item: _ItemT, *, can_wait: bool) -> None:
+    def put(self, item: ItemT, *, can_wait: bool) -> None:
         """Add an item without blocking. If it cannot wait, the consumer takes its batch at once."""
         self._items.append(item)
         if not can_wait:
@@ -341,7 +337,7 @@ class BatchQueue(Generic[_ItemT]):
         if should_wake and not self._wakeup.is_set():
             self._wakeup.set()
 
-    def take_batch(self, *, maximum: int, within: float) -> list[_ItemT]:
+    def take_batch(self, *, maximum: int, within: float) -> list[ItemT]:
         """Return up to ``maximum`` items in order, or an empty list if none arrives in time."""
         self._is_waiting = True
         if not self._items:

@@ -1,7 +1,5 @@
 """How many of a worker's slots each subscription may use, which follows its receiver's answers."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ share three quarters of the slots with the failing ones. So a healthy but unprov
 wait until each hanging one has timed out once: about two minutes for 5,000 of them and one worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from itertools import islice

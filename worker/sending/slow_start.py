@@ -1,7 +1,5 @@
 """Limits a subscription's share while the backlog of an outage drains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Detects that this process was frozen, so that requests that failed meanwhile use no attempt."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Starts leased deliveries: prepares each, records its attempt and hands it to the sender."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The request rate and latency that a worker reports in its heartbeat."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable

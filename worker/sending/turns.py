@@ -4,8 +4,6 @@ Long turns are cheaper, but another tenant's event waits behind one. So beside a
 takes about as long as that event takes anyway, which is mostly its round trips to the database.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ One thread runs an event loop that opens every socket. The HTTP library gets a c
 cannot open another, so it can neither reach an unchecked address nor silently resend a request.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The state of one request in flight, and of the connection that carries it."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable

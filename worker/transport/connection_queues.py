@@ -4,13 +4,11 @@ A claim often sends one host a burst of requests. Opening a connection for each 
 the requests do, and push other hosts' connections out of the pool.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from fencepost.caches import put_with_eviction
 
@@ -21,15 +19,13 @@ MAX_QUEUE_WAIT_SECONDS: Final = 0.4
 _PEAK_LATENCY_DECAY_FACTOR: Final = 0.9
 _MAX_TRACKED_HOSTS: Final = 20_000
 
-_RequestT = TypeVar("_RequestT")
-
 
 @dataclass(slots=True)
-class PerHostRequestQueues(Generic[_RequestT]):
+class PerHostRequestQueues[RequestT]:
     """Counts each host's running requests, and queues further requests behind them."""
 
     _running: dict[Hashable, int] = field(default_factory=dict)
-    _waiting: dict[Hashable, deque[_RequestT]] = field(default_factory=dict)
+    _waiting: dict[Hashable, deque[RequestT]] = field(default_factory=dict)
     # By host, the longest recent time to a response's first byte, in seconds.
     _took: dict[Hashable, float] = field(default_factory=dict)
 
@@ -46,11 +42,11 @@ class PerHostRequestQueues(Generic[_RequestT]):
         rounds = len(self._waiting.get(host, ())) // self._running[host] + 1
         return rounds * self._took.get(host, inf) <= MAX_EXPECTED_QUEUE_WAIT_SECONDS
 
-    def enqueue_request(self, host: Hashable, request: _RequestT) -> None:
+    def enqueue_request(self, host: Hashable, request: RequestT) -> None:
         """Queue a request for a busy host."""
         self._waiting.setdefault(host, deque()).append(request)
 
-    def remove_queued_request(self, host: Hashable, request: _RequestT) -> None:
+    def remove_queued_request(self, host: Hashable, request: RequestT) -> None:
         """Remove a request from its host's queue."""
         self._waiting[host].remove(request)
         if not self._waiting[host]:
@@ -73,7 +69,7 @@ class PerHostRequestQueues(Generic[_RequestT]):
             )
         return host in self._waiting
 
-    def oldest_queued_request(self, host: Hashable) -> _RequestT | None:
+    def oldest_queued_request(self, host: Hashable) -> RequestT | None:
         """Return the request that has waited longest for a connection to this host."""
         queue = self._waiting.get(host)
         return queue[0] if queue else None

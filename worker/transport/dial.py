@@ -1,7 +1,5 @@
 """Opens a request's connection by racing its host's addresses, as RFC 8305 describes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Sends a request to a developer's own server for ``fencepost listen``, as a worker would."""
 
-from __future__ import annotations
-
 import base64
 import ssl
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Parses one HTTP/1.1 response incrementally, however its bytes are split across reads."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

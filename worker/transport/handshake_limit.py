@@ -5,8 +5,6 @@ connection for each request would put it further behind. So additional connectio
 only a fraction of the thread's time. A host's first connection never waits.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

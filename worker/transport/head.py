@@ -1,7 +1,5 @@
 """The head of a response: its status, its headers, and whether the connection can be kept."""
 
-from __future__ import annotations
-
 import re
 from itertools import chain
 from typing import Final, Self

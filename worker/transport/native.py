@@ -1,7 +1,5 @@
 """The default transport: Python's ``ssl`` on the event loop, for thousands of requests."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from contextlib import suppress

@@ -7,12 +7,10 @@ for longer stays open, to measure the host's real timeout. The measurement overr
 which a proxy may have passed on from its backend.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import ceil, inf
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from fencepost.caches import put_with_eviction
 
@@ -28,8 +26,6 @@ _ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
 _MIN_HOST_IDLE_TIMEOUT_SECONDS: Final = 0.1
 _HOST_IDLE_LIMIT_TTL_SECONDS: Final = 3600.0
 _MAX_TRACKED_HOSTS: Final = 20_000
-
-_ConnectionT = TypeVar("_ConnectionT")
 
 
 def idle_seconds_safe_for_reuse(seconds: float) -> float:
@@ -55,12 +51,12 @@ class _IdleConnectionEntry(NamedTuple):
 
 
 @dataclass(slots=True)
-class IdleConnectionPool(Generic[_ConnectionT]):
+class IdleConnectionPool[ConnectionT]:
     """Holds idle connections by host. The caller closes the connections that it discards."""
 
     # Ordered by how long they have been idle, longest first.
-    _idle: dict[_ConnectionT, _IdleConnectionEntry] = field(default_factory=dict)
-    _by_host: dict[Hashable, dict[_ConnectionT, None]] = field(default_factory=dict)
+    _idle: dict[ConnectionT, _IdleConnectionEntry] = field(default_factory=dict)
+    _by_host: dict[Hashable, dict[ConnectionT, None]] = field(default_factory=dict)
     _safe_pause: dict[Hashable, float] = field(default_factory=dict)
     # By host: a cap on how long a connection may be idle and still be reused, and when the cap
     # expires.
@@ -68,13 +64,13 @@ class IdleConnectionPool(Generic[_ConnectionT]):
 
     def add(
         self,
-        connection: _ConnectionT,
+        connection: ConnectionT,
         host: Hashable,
         now: float,
         *,
         announced: float | None,
         until: float,
-    ) -> _ConnectionT | None:
+    ) -> ConnectionT | None:
         """Pool a connection up to ``until``. If there are too many, return the oldest to close."""
         assumed = (
             idle_seconds_safe_for_reuse(_ASSUMED_KEEP_ALIVE_SECONDS)
@@ -92,13 +88,13 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         """Whether the pool is so full that new connections should be opened sparingly."""
         return len(self._idle) >= POOL_NEARLY_FULL_CONNECTIONS
 
-    def take_reusable_connection(self, host: Hashable, now: float) -> _ConnectionT | None:
+    def take_reusable_connection(self, host: Hashable, now: float) -> ConnectionT | None:
         """Remove and return the host's most recently used connection, if it is safe to reuse."""
         if (connection := self.find_reusable_connection(host, now)) is not None:
             self.remove(connection, now)
         return connection
 
-    def find_reusable_connection(self, host: Hashable, now: float) -> _ConnectionT | None:
+    def find_reusable_connection(self, host: Hashable, now: float) -> ConnectionT | None:
         """Return the host's connection that was used last, if it is safe to use."""
         if not (connections := self._by_host.get(host)):
             return None
@@ -116,7 +112,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
                 return connection
         return None
 
-    def remove(self, connection: _ConnectionT, now: float, *, by_host: bool = False) -> None:
+    def remove(self, connection: ConnectionT, now: float, *, by_host: bool = False) -> None:
         """Remove a connection if it is idle, and update its host's safe idle time from its age."""
         if (idle := self._idle.pop(connection, None)) is None:
             return
@@ -128,7 +124,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         if by_host or safe_seconds > self._safe_pause.get(idle.host, idle.assumed_pause):
             put_with_eviction(self._safe_pause, idle.host, safe_seconds, limit=_MAX_TRACKED_HOSTS)
 
-    def pop_all_for_host(self, host: Hashable) -> list[_ConnectionT]:
+    def pop_all_for_host(self, host: Hashable) -> list[ConnectionT]:
         """Remove and return a host's connections, without updating its safe idle time."""
         connections = list(self._by_host.pop(host, ()))
         for connection in connections:
@@ -154,7 +150,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
             cap = idle_seconds / 2, now + _HOST_IDLE_LIMIT_TTL_SECONDS
             put_with_eviction(self._pause_cap, host, cap, limit=_MAX_TRACKED_HOSTS)
 
-    def expired_connections(self, now: float) -> list[_ConnectionT]:
+    def expired_connections(self, now: float) -> list[ConnectionT]:
         """Return the connections that have reached their idle limit or maximum age."""
         return [connection for connection, idle in self._idle.items() if idle.until <= now]
 

@@ -1,7 +1,5 @@
 """The outgoing proxy: which hosts go through it, and what its responses to CONNECT mean."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The fallback transport: an ``HTTPAdapter`` of ``requests``, one thread per request in flight."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import logging

@@ -1,7 +1,5 @@
 """DNS lookups with a time limit, and the check of every address they return."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -4,8 +4,6 @@ The peer is only the next hop. Bytes that fit into its socket buffer count as re
 So do those that a proxy has taken, although it may pass no more on once its backend has answered.
 """
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

@@ -1,7 +1,5 @@
 """TLS contexts for requests: which CAs they trust, and which client certificate they present."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import time
@@ -181,5 +179,5 @@ def _bundle_certs_not_in_ca_dir(directory: str | None, *bundles: str | None) -> 
 def _read_pem_blocks(path: Path) -> list[str]:
     try:
         return PEM_BLOCK_PATTERN.findall(path.read_text("ascii", "ignore"))
-    except (FileNotFoundError, PermissionError):  # OpenSSL also skips missing or unreadable files
+    except FileNotFoundError, PermissionError:  # OpenSSL also skips missing or unreadable files
         return []

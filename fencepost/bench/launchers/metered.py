@@ -5,8 +5,6 @@ order in JSON, and is answered on stdout. The file is run by path, so that it ca
 of another release.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

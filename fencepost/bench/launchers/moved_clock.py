@@ -5,8 +5,6 @@ answer is true, or false if work is left after a second. The file is run by path
 can start the worker of another release.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,14 +1,12 @@
 """Reads event types from OpenAPI, AsyncAPI or Fencepost's own format, in YAML or JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from fencepost.catalogue.entries import (
     ImportFileContents,
@@ -45,7 +43,7 @@ _NO_TYPE_NAME_MESSAGE: Final = "has no name that an event type can have, such as
 _JSON_SCHEMA_DRAFT_7_URI: Final = "http://json-schema.org/draft-07/schema#"
 _SUPPORTED_SCHEMA_FORMAT_REGEX: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
-EventTypeNodesAndFields: TypeAlias = Iterator[tuple[DocumentNode, dict[str, Any]]]
+type EventTypeNodesAndFields = Iterator[tuple[DocumentNode, dict[str, Any]]]
 """For each event type, its node in the document and its unvalidated fields."""
 
 

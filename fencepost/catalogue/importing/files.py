@@ -1,7 +1,5 @@
 """Loads the file that event types are imported from, and the files that its ``$ref``s name."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

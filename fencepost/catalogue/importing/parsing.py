@@ -4,8 +4,6 @@ OpenAPI and AsyncAPI use YAML 1.2. PyYAML's loaders follow 1.1, where ``no`` is 
 ``2026-01-31`` a date, and they accept duplicate keys and any nesting. So only its parser is used.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Extracts constant fields and example payloads from a self-contained schema."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final

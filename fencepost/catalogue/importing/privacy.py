@@ -1,7 +1,5 @@
 """Keeps a type private that its document hides from the readers of other tools."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Follows ``$ref`` through a document and its files, and makes its schemas self-contained."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -83,7 +81,7 @@ class DocumentNode:
             try:
                 subscript: int | str = int(key) if type(node.value) is list else key
                 node = node.child(key, node.value[subscript])
-            except (LookupError, TypeError, ValueError):
+            except LookupError, TypeError, ValueError:
                 return None
         return node if start == "#" else None
 

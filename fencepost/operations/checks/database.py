@@ -1,7 +1,5 @@
 """Checks of the PostgreSQL server, the connection to it, and its standbys."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Checks of a fleet's replication, and of the differences between its nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -152,7 +150,7 @@ def _check_node_has_owners_keys(
     try:
         ring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard", is_read_only=True))
         sealing_id = keyring_workers_can_decrypt(owner, ring, "endpoints").sealing_key_id
-    except (SettingsError, KeyUnavailableError):  # check_encryption_keys has reported this error
+    except SettingsError, KeyUnavailableError:  # check_encryption_keys has reported this error
         return
     needed = {sealing_id}
     for endpoint in checks.read_sealed_endpoint_urls(owner):

@@ -1,7 +1,5 @@
 """Runs all checks in order, on one database or on each node of a fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace

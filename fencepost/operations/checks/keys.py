@@ -1,7 +1,5 @@
 """Checks of the encryption keys, for ``doctor`` and a platform's release step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -119,7 +117,7 @@ def _check_endpoints_decryptable(
             endpoint_keyring.unseal_with_context(
                 endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id))
             )
-        except (KeyUnavailableError, UndecryptableError):
+        except KeyUnavailableError, UndecryptableError:
             unreadable.append(endpoint.name)
     if unreadable:
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""

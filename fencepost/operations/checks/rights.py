@@ -1,7 +1,5 @@
 """Checks of owners, grants, and who else can read or publish."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final

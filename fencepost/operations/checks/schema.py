@@ -1,7 +1,5 @@
 """Checks of our tables: their revision, guards, encoding and bloat."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of what keeps webhooks and e-mail from being sent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of the settings, the files with secrets, and single sign-on."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks of sources: workers' reports, and an inspection from here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Checks that workers run, and keep up with their work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

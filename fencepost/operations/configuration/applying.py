@@ -1,14 +1,12 @@
 """Compares a configuration file with the database, and plans the changes that make them equal."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
@@ -45,8 +43,6 @@ from fencepost.subscriptions.spec import (
 from fencepost.subscriptions.states import Audience, ChangeCause, SubscriptionState, causes_told_to
 from fencepost.subscriptions.urls import url_warnings
 from fencepost.text import mask_url
-
-_T = TypeVar("_T")
 
 ALERT_EVENT_TYPE_GLOB: Final = "fencepost.*"
 _UNSET_TENANT_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
@@ -178,12 +174,12 @@ class Plan:
                 self._file.record_problem(change.line, f"{change.name}: {error}")
                 self._file.raise_if_problems()
 
-    def _validate_entry(
+    def _validate_entry[T](
         self,
         entry: SectionEntry,
         required_fields: Iterable[str],
-        read: Callable[[dict[str, Any]], _T],
-    ) -> _T | None:
+        read: Callable[[dict[str, Any]], T],
+    ) -> T | None:
         """Parse an entry with ``read``. Report each invalid field, and retry without that field."""
         fields = dict(entry.fields)
         invalid_fields = set()

@@ -1,7 +1,5 @@
 """Collects the database's configuration as the sections of a file that ``apply`` reads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Finds the subscriptions that an earlier import made of the same endpoints."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Reads a configuration file into typed entries, and collects its problems by line."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

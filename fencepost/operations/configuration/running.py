@@ -1,7 +1,5 @@
 """The transaction of ``apply``, which plans a file's changes and makes all of them or none."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

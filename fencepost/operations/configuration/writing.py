@@ -1,7 +1,5 @@
 """Writes the file that ``apply`` reads. Callers pass texts as they are: all escaping is here."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -4,8 +4,6 @@ Each node numbers its own entries, and their times are not indexed. So each node
 and the results are merged by time. A fleet's cursor holds one id per node, its "cut".
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping
 from itertools import islice

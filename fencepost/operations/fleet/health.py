@@ -1,7 +1,5 @@
 """The tenants whose health is unknown because their node is away."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from fencepost.events import TENANT_WILDCARD

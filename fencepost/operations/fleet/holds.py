@@ -1,7 +1,5 @@
 """Spreading holds. They are written to each node, so they need no owner."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

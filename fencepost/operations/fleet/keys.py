@@ -1,7 +1,5 @@
 """Keeping the listing and rotation of keys complete in a fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

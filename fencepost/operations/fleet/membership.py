@@ -1,7 +1,5 @@
 """Joining and leaving a fleet. The settings must name the owner, with an administrator's login."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fencepost.errors import SettingsError

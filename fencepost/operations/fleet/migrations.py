@@ -1,7 +1,5 @@
 """Migrating the nodes of a fleet in the right order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
@@ -38,7 +36,7 @@ def read_nodes(settings: Settings, *, is_required: bool) -> NodeRevisions:
         ):
             revisions = {name: current_revision(each) or "" for name, each in nodes.conns.items()}
             return NodeRevisions(nodes.fleet, revisions, nodes.away)
-    except (SettingsError, InsufficientPrivilege):
+    except SettingsError, InsufficientPrivilege:
         # Missing privileges can be ignored here: the migration grants them, or says why it cannot.
         if is_required:
             raise

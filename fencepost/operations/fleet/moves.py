@@ -1,7 +1,5 @@
 """Moving tenants to another node. That takes the login that migrates, so there is no context."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Connecting to all nodes of a fleet, and reading their state."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Final
 

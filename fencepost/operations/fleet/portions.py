@@ -5,13 +5,11 @@ another, so a request may change only some of them. It then raises ActionPartlyC
 retrying the request changes the rest.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -30,8 +28,6 @@ from fencepost.store.fleet import Node
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import backfills, bulk, bulk_portions, replays
 
-BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
-T = TypeVar("T")
 _Audited = AbstractContextManager[tuple[Connection[Any], str]]
 """An audited transaction that has not begun, so that it can begin on any node."""
 _PAST_TENSE_BY_VERB: Final = {
@@ -53,7 +49,9 @@ class _NoMatchingDeliveriesError(Exception):
 # Reading
 
 
-def get_action(ctx: OperationContext, kind: type[BulkActionT], id_: UUID) -> BulkActionT:
+def get_action[BulkActionT: BulkAction](
+    ctx: OperationContext, kind: type[BulkActionT], id_: UUID
+) -> BulkActionT:
     """Return a bulk action, merged from its portions on all nodes.
 
     Raises NotFoundError, or NodeUnreachableError if an unreachable node may have it or part of its
@@ -68,7 +66,7 @@ def get_action(ctx: OperationContext, kind: type[BulkActionT], id_: UUID) -> Bul
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
-def get_actions(
+def get_actions[BulkActionT: BulkAction](
     ctx: OperationContext, kind: type[BulkActionT], ids: Sequence[UUID]
 ) -> list[BulkActionT]:
     """Return those of these bulk actions that a reachable node has."""
@@ -83,7 +81,7 @@ def get_actions(
     ]
 
 
-def with_other_portions(
+def with_other_portions[BulkActionT: BulkAction](
     ctx: OperationContext, kind: type[BulkActionT], rows: Sequence[BulkActionT]
 ) -> Sequence[BulkActionT]:
     """Replace each listed portion with its whole action. Without a fleet, it already is that."""
@@ -95,7 +93,7 @@ def nodes_of(ctx: OperationContext, action: BulkAction) -> list[Node]:
     return _nodes_with_names(ctx, action.portions)
 
 
-def _run_and_collect_by_node(
+def _run_and_collect_by_node[T](
     ctx: OperationContext, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
 ) -> dict[str, T]:
     results = ctx.run_on_each_node(lambda conn: (ctx.current_node, work(conn)), among)
@@ -110,7 +108,9 @@ def _using_named_node(ctx: OperationContext, name: str) -> AbstractContextManage
     return ctx.using_node(ctx.fleet.get_node(name))
 
 
-def _get_reachable_action(ctx: OperationContext, kind: type[BulkActionT], id_: UUID) -> BulkActionT:
+def _get_reachable_action[BulkActionT: BulkAction](
+    ctx: OperationContext, kind: type[BulkActionT], id_: UUID
+) -> BulkActionT:
     action = get_action(ctx, kind, id_)
     if action.unreachable_nodes:
         raise ctx.node_unreachable_error(*action.unreachable_nodes)
@@ -120,7 +120,7 @@ def _get_reachable_action(ctx: OperationContext, kind: type[BulkActionT], id_: U
 # Drafting
 
 
-def draft_action(
+def draft_action[BulkActionT: BulkAction](
     ctx: OperationContext,
     make: Callable[..., BulkActionT],
     scope: DeliveryFilter,
@@ -179,7 +179,7 @@ def _new_action_id(ctx: OperationContext) -> UUID:
     return uuid7(int(read_database_time(ctx.conn).timestamp() * 1000), secrets.token_bytes(10))
 
 
-def _draft_on_this_node(
+def _draft_on_this_node[BulkActionT: BulkAction](
     ctx: OperationContext,
     make: Callable[..., BulkActionT],
     id_: UUID,
@@ -209,7 +209,7 @@ def _node_names_to_search(ctx: OperationContext, scope: DeliveryFilter) -> set[s
     return {node.name for tenant in tenants for node in ctx.nodes_to_query(tenant)}
 
 
-def _combine_node_drafts(
+def _combine_node_drafts[BulkActionT: BulkAction](
     ctx: OperationContext,
     node_drafts: Mapping[str, tuple[BulkActionT, Mapping[UUID, int]] | None],
     draft_on_node: Callable[..., Any],
@@ -250,7 +250,7 @@ def _combine_node_drafts(
 # Starting and stopping
 
 
-def start_action(
+def start_action[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
@@ -280,7 +280,7 @@ def start_action(
     )
 
 
-def change_state(
+def change_state[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
@@ -322,7 +322,7 @@ def _check_not_cancelled(action: BulkAction) -> None:
         raise ConflictError(f"This {action.thing} was cancelled; {advice}.")
 
 
-def _change_portions_on_nodes(
+def _change_portions_on_nodes[BulkActionT: BulkAction](
     ctx: OperationContext,
     action: BulkActionT,
     verb: str,

@@ -1,11 +1,9 @@
 """Publishing on a tenant's home node in a fleet, with retries while the tenant is being moved."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.operations.context import OperationContext
@@ -17,7 +15,6 @@ from fencepost.store.fleet import (
     read_tenant_home_nodes,
 )
 
-T = TypeVar("T")
 NodeByTenant = Mapping[str | None, Node | None]
 """Each tenant's node, or None on a single database. Events without a tenant go to the owner."""
 
@@ -33,7 +30,7 @@ class NodeConfigStaleError(DatabaseUnavailableError):
     """The tenant, or the subscription that a request names, has not replicated to its node yet."""
 
 
-def publish_on_tenant_nodes(
+def publish_on_tenant_nodes[T](
     ctx: OperationContext, tenants: Collection[str | None], publish: Callable[[NodeByTenant], T]
 ) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
@@ -64,7 +61,7 @@ def publish_on_tenant_nodes(
             return result
 
 
-def publish_for_tenant(ctx: OperationContext, tenant: str | None, publish: Callable[[], T]) -> T:
+def publish_for_tenant[T](ctx: OperationContext, tenant: str | None, publish: Callable[[], T]) -> T:
     """Call ``publish`` with the tenant's node as the current one. It may be called again."""
 
     def publish_at_home(homes: NodeByTenant) -> T:

@@ -1,7 +1,5 @@
 """The data that a tenant has on the nodes of a fleet."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Checking each node of a fleet, and the invariants that span them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parses table cells that hold lists or mappings, as databases and ORMs write them."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

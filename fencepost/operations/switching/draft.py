@@ -1,7 +1,5 @@
 """Builds the configuration file of an import, leaving out whatever would behave differently."""
 
-from __future__ import annotations
-
 import base64
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

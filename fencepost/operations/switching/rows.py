@@ -1,7 +1,5 @@
 """Splits a table's text into rows, as a spreadsheet, ``psql`` or MariaDB saves it."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterator

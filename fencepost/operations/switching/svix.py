@@ -1,7 +1,5 @@
 """Turns Svix's event types, applications and endpoints into event types and subscriptions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor

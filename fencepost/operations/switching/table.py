@@ -1,7 +1,5 @@
 """Reads a table of endpoints. A row with anything that is not understood is left out."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Checks who can use an outbox table. Advice widens nobody's access but the relay's."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Checks the types, defaults and index of an outbox table's columns."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """What is known about an outbox table, and how findings write its names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple

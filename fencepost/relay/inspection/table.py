@@ -1,7 +1,5 @@
 """Checks an outbox table as a whole. A finding stops the relay only if it cannot work safely."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from fencepost.relay.inspection.access import (

@@ -1,7 +1,5 @@
 """Detects a token that was created twice by accident, by a page reload or a repeated command."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Stores the responses to API requests with an idempotency key, encrypted, for a day."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from datetime import timedelta

@@ -4,8 +4,6 @@ Every change needs a transaction and writes to the audit log in it. Changing a u
 sessions. An unknown user id raises NotFoundError, and an invalid value InvalidInputError.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import secrets

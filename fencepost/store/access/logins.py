@@ -5,8 +5,6 @@ logins are throttled. A browser that has logged in before has its own throttle, 
 cannot lock its user out.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import math

@@ -1,7 +1,5 @@
 """The event catalogue. Every change needs a transaction and writes to the audit log in it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Stores the ids that imported subscriptions had in another sender."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Stores KMS-wrapped keys, and whether the rotation to each is complete."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict

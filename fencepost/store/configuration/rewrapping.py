@@ -1,7 +1,5 @@
 """Counts sealed data by key, and rewraps it during an online key rotation."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -293,5 +291,5 @@ def _key_id_of_row(kind: SealedDataKind, ring: Keyring, row: SealedHeaderWithRow
         return ring.key_id_of_blob(row.head)
     except sealing.WrongKeyError:
         return f"{sealing.key_id_of_blob(row.head)} (not this one)"
-    except (KeyUnavailableError, UndecryptableError):
+    except KeyUnavailableError, UndecryptableError:
         return None

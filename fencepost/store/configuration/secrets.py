@@ -3,8 +3,6 @@
 The encryption context binds each value to its row. The audited changes are in ``subscriptions``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -216,7 +214,7 @@ def read_valid_secrets(
         try:
             text = unseal_signing_secret(keyring, sub.id, id_, sealed)
             secrets[id_] = signing.secret_in_scheme_format(text, sub.signature_scheme)
-        except (KeyUnavailableError, UndecryptableError):
+        except KeyUnavailableError, UndecryptableError:
             secrets[id_] = None
     return secrets
 

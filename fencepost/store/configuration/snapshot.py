@@ -1,7 +1,5 @@
 """Reads everything that a configuration file can describe, and locks out a concurrent ``apply``."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

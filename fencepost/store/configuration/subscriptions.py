@@ -5,8 +5,6 @@ NotFoundError. URLs, header values and secrets are sealed before they reach the 
 raises KeyUnavailableError if the workers have none of the keyring's keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Reads tenants' names. Most commands do, so this imports little."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ A tenant exists once it has an event, a subscription, a token or a setting; any 
 NotFoundError. Every change needs a transaction and writes to the audit log in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Finds likely typos in patterns of event types."""
 
-from __future__ import annotations
-
 import fnmatch
 from collections.abc import Iterable
 from difflib import get_close_matches

@@ -3,8 +3,6 @@
 A *mark* is a rising number that the owner commits. A node that has a mark has all earlier edits.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable, Iterator

@@ -1,12 +1,10 @@
 """Asking the nodes of a fleet, of which any may be down or frozen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
@@ -15,8 +13,6 @@ from fencepost.errors import ConflictError, FencepostError
 from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.deadlines import abort_connection, deadline, run_in_thread
 from fencepost.store.fleet import Node, read_fleet
-
-T = TypeVar("T")
 
 NODE_DEADLINE_SECONDS: Final = STATEMENT_TIMEOUT.total_seconds() + 5
 """A server that runs has answered or cancelled a statement by then."""
@@ -30,7 +26,7 @@ def node_deadline(conn: Connection[Any], *, plus: float = 0) -> AbstractContextM
     return deadline(NODE_DEADLINE_SECONDS + plus, partial(abort_connection, conn))
 
 
-def ask_each_node(
+def ask_each_node[T](
     nodes: Iterable[Node], ask: Callable[[Node], T], *, seconds: float | None = None
 ) -> tuple[dict[str, T], dict[str, str]]:
     """Ask all nodes at once. Return their answers, and why the others gave none, both by name.

@@ -8,15 +8,13 @@
 Workers repeat step 3 for their own node, which covers the edits that nobody waited for.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from psycopg import Connection
 
@@ -38,7 +36,7 @@ _SQL: Final = load_named_statements("fleet/edits.sql")
 _WAIT_BEFORE_EMBARGO_SECONDS: Final = 0.1
 """How long to wait for an edit to replicate before the node is told to embargo its work."""
 
-NodeConnector: TypeAlias = Callable[[Node], AbstractContextManager[Connection[Any]]]
+type NodeConnector = Callable[[Node], AbstractContextManager[Connection[Any]]]
 """Yields a connection to a node, not bound to a tenant. Raises if the node is unreachable."""
 
 

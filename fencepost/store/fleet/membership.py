@@ -1,7 +1,5 @@
 """Joining and leaving a fleet. PostgreSQL's logical replication keeps the copies up to date."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time
@@ -126,7 +124,7 @@ def join_fleet(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
         fleet = read_fleet(owner)
         try:
             _start_replication(new, owner, node, fleet, in_schema)
-        except (FencepostError, psycopg.Error, KeyboardInterrupt):
+        except FencepostError, psycopg.Error, KeyboardInterrupt:
             if not was_member:
                 _undo_join(new, owner, node, in_schema)
             raise

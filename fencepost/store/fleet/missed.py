@@ -1,7 +1,5 @@
 """Creates the deliveries that a subscription missed because it was replicated to a node late."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

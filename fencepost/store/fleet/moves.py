@@ -17,8 +17,6 @@ Statistics and the audit log stay on the source. The tenant's hourly limit on re
 from that log, so it starts again.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -485,7 +483,7 @@ class SingleTenantMove:
             with _move_step_transaction(self._target_connection, CUTOVER_WAIT_TIMEOUT):
                 self._open_target_for_events(horizon)
                 may_be_open = True
-        except (psycopg.Error, FencepostError, KeyboardInterrupt):
+        except psycopg.Error, FencepostError, KeyboardInterrupt:
             if self.may_undo and not may_be_open:
                 with suppress(psycopg.Error, FencepostError):
                     self.undo()
@@ -606,7 +604,7 @@ class SingleTenantMove:
                     self._set_residency_state(target, "gone")
                     target.execute(_SQL.start_sending, self.params)
                 target.execute(_SQL.delete_orphaned_idempotency_keys, self.params)
-        except (psycopg.OperationalError, DatabaseUnavailableError):
+        except psycopg.OperationalError, DatabaseUnavailableError:
             self._mover.check_lock_is_ours()
             if self.is_source_refusing_events():
                 self.reopen_source_node()

@@ -1,7 +1,5 @@
 """The health of a fleet's nodes, shared by commands, pages, metrics and alerts."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The invariants that span the nodes of a fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Builds the conditions of ``accounts.sql``, for an account's counts and the lists behind them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from datetime import datetime
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Reads accounts in brief, for lists, and by event type and cause."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final

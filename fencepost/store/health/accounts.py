@@ -1,12 +1,10 @@
 """Reads the account of what an endpoint lacks. ``account_conditions`` has its SQL fragments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -25,13 +23,12 @@ _SQL = load_named_statements("health/accounts.sql")
 _READ_DISCARDS: Final = conditions.fill_in(_SQL.read_discards, "%(sub)s", has_span=True)
 _EVENTS_PASSED_PER_LOOKUP: Final = 5
 _OUTBOX_ROWS_READ: Final = 1_000
-T = TypeVar("T")
 
 
 class OnEachNode(Protocol):
     """Runs work on each node that may have an endpoint's events, and returns the results."""
 
-    def __call__(self, work: Callable[[Connection[Any]], T], /) -> Sequence[T]:
+    def __call__[T](self, work: Callable[[Connection[Any]], T], /) -> Sequence[T]:
         """Leave out the nodes that cannot be reached."""
 
 
@@ -144,7 +141,7 @@ def read_account(
     ``searched`` is the ``maximum`` of ``read_off_periods``.
     """
 
-    def run(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
+    def run[T](work: Callable[[Connection[Any]], T]) -> Sequence[T]:
         return on_each_node(work) if on_each_node else [work(conn)]
 
     def add_up(work: Callable[[Connection[Any]], Account]) -> Account:

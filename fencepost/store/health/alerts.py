@@ -1,7 +1,5 @@
 """Evaluates the alert rules, and stores the resulting alerts."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

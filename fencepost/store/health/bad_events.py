@@ -4,8 +4,6 @@ An event is bad if its endpoint has accepted another since it began to fail. Its
 count toward no incident, unless most of the endpoint's events fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Reads the health of subscriptions, and records why workers give deliveries back."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

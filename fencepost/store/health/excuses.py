@@ -1,7 +1,5 @@
 """Takes the failures that we caused off customers' records. Needs the incidents' lock."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

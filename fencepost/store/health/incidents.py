@@ -1,7 +1,5 @@
 """Reads incidents. ``tracking`` writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from datetime import datetime

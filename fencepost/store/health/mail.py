@@ -1,7 +1,5 @@
 """The e-mail queue. Items for one recipient are batched into one message, to avoid a flood."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Call these functions in the transaction of ``tracking.try_lock_incidents``.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Stores whose outage each incident is, and takes our own outages off customers' records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """The one reader of a database's status, for the overview, ``doctor``, alerts and probes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

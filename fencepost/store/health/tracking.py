@@ -5,8 +5,6 @@ attempt, or whether it crashed afterwards. Call ``update_incidents`` in the tran
 ``try_lock_incidents``.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The audit log of operator actions, including refused ones."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass

@@ -8,8 +8,6 @@ The snapshot's xmin is a position from which another process can resume. That ma
 never skips one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime

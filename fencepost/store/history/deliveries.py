@@ -3,8 +3,6 @@
 Replays and discards need a transaction, so that they commit together with their audit log entry.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The event log: every event, with its deliveries or the reason why it has none."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Reads events with their payloads, findings and references, and erases them."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress

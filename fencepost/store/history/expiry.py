@@ -3,8 +3,6 @@
 They keep their ``dead_reason``. Each function takes one batch, and returns whether more remain.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final, LiteralString
 from uuid import UUID

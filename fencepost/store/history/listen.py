@@ -8,8 +8,6 @@ because after a crash PostgreSQL may reuse later ids.
 Poll in a READ COMMITTED transaction; planner settings last until it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

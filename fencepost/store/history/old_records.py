@@ -1,7 +1,5 @@
 """Deletes old audit entries, bulk actions and tenants' tokens, if the operator has set a limit."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID

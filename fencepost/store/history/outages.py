@@ -1,7 +1,5 @@
 """Finds when an outage began, for "everything since the last success". Errs on the early side."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, Final
 from uuid import UUID

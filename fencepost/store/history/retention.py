@@ -4,8 +4,6 @@ It deletes rows. Dropping daily partitions would write less WAL, but logical rep
 partition that the subscriber lacks.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What a list needs to draw each delivery's timeline in its row, in one statement."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Delivery timelines, payloads and responses, shared by the dashboard, the API and the CLI."""
 
-from __future__ import annotations
-
 import base64
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Checks a live database against the invariants in ``verify.sql``, in short batches."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -11,7 +9,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final, Literal, LiteralString, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -41,7 +39,7 @@ _TARGET_BATCH_SECONDS: Final = 0.2
 _MIN_UUID = UUID(int=0)
 _MAX_UUID = UUID(int=(1 << 128) - 1)
 
-ProgressBarFactory: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+type ProgressBarFactory = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A progress display. Takes a label and an estimated total, and yields an update function."""
 
 
@@ -162,7 +160,7 @@ def _find_violations(
     return fetch_all(conn, RuleViolation, query, params, prepare=False)
 
 
-_BatchCheckFunction: TypeAlias = Callable[[Connection[Any], IdBatch], list[RuleViolation]]
+type _BatchCheckFunction = Callable[[Connection[Any], IdBatch], list[RuleViolation]]
 
 
 @dataclass(slots=True)

@@ -6,8 +6,6 @@ time, so a dead letter that outlives its neighbours holds a page of each index u
 TOAST indexes bloat in the same way, but are not examined. ``REINDEX TABLE`` rebuilds those too.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Database health checks, mostly for ``fencepost doctor``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, cast

@@ -3,22 +3,18 @@
 While DDL waits for a table lock, all other statements on that table queue behind it.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from psycopg import Connection, errors
 
 from fencepost.errors import ConflictError
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column
-
-ResultT = TypeVar("ResultT")
 
 LOCK_TIMEOUT: Final = "100ms"
 TOTAL_LOCK_RETRY_TIME: Final = timedelta(minutes=1)
@@ -43,7 +39,7 @@ def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (timeout,))
 
 
-def run_transaction_with_retries(
+def run_transaction_with_retries[ResultT](
     conn: Connection[Any], work: Callable[[], ResultT], patience: timedelta = TOTAL_LOCK_RETRY_TIME
 ) -> ResultT:
     """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
@@ -56,7 +52,7 @@ def run_transaction_with_retries(
     return retry_on_lock_timeout(conn, run_in_transaction, patience)
 
 
-def retry_on_lock_timeout(
+def retry_on_lock_timeout[ResultT](
     conn: Connection[Any], attempt: Callable[[], ResultT], patience: timedelta
 ) -> ResultT:
     """Retry ``attempt`` after lock timeouts, and raise TableLockedError after ``patience``."""

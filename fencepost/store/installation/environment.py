@@ -4,8 +4,6 @@ A copy of the database still lists the original's environments, so workers of an
 send nothing from it. A promoted standby has the same workers, and needs no change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Only the rights of Fencepost's roles and of PUBLIC are changed. What an administ
 to other roles stays, and is reported.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections import defaultdict

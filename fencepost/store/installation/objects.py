@@ -4,8 +4,6 @@ The application may use the same schema and the prefix ``webhook_``, so our obje
 from the migrations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field

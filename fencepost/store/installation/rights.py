@@ -4,8 +4,6 @@ Roles belong to the whole server, so another installation may have created them.
 have no superuser, so statements that the login may not run are listed for an administrator.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterable, Iterator, Sequence
@@ -210,7 +208,7 @@ def _execute_if_permitted(conn: Connection[Any], statement: sql.Composed) -> Non
         try:
             with suppress(*_PERMISSION_ERRORS, errors.DuplicateObject):
                 conn.execute(statement)
-        except (errors.UniqueViolation, errors.InternalError_):
+        except errors.UniqueViolation, errors.InternalError_:
             # Another migration changed the same role ("tuple concurrently updated"), so try again.
             threading.Event().wait(random.uniform(0, 0.02 * attempt))  # noqa: S311
         else:

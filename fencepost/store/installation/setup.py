@@ -1,7 +1,5 @@
 """What a database already holds, and the login of the services."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from typing import Any, Final, LiteralString
@@ -32,7 +30,7 @@ def has_keys_in_use(conn: Connection[Any], schema: str) -> bool:
 def _may_be_true(conn: Connection[Any], query: LiteralString) -> bool:
     try:
         return bool(fetch_value(conn, query))
-    except (errors.UndefinedTable, errors.UndefinedFunction):  # an older or unfinished schema
+    except errors.UndefinedTable, errors.UndefinedFunction:  # an older or unfinished schema
         return False
     except errors.InsufficientPrivilege:
         return True

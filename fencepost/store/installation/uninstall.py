@@ -1,7 +1,5 @@
 """Removes an installation. CASCADE is never used, so the application's objects are safe."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, LiteralString, NamedTuple
 

@@ -9,8 +9,6 @@ Nothing but our code keeps such a request from changing rows that it may only re
 an operator's function.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final

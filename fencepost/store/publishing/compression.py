@@ -1,7 +1,5 @@
 """The choice to compress payloads."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from psycopg import Connection

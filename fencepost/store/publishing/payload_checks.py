@@ -1,7 +1,5 @@
 """The queue of events whose payloads are to be checked against their types' schemas."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Publishing: the settings that the SQL functions enforce, batched HTTP calls, and test events."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID

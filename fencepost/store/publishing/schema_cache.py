@@ -1,7 +1,5 @@
 """The JSON Schemas that a producer enforces. ``fencepost.publish`` runs the statements."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass
@@ -79,7 +77,7 @@ class JsonSchemaCache:
         try:
             validator = self.validators[self.version, event.event_type]
             return validator is None or validator.is_quickly_valid(bytes(event.payload), document)
-        except (KeyError, ImportError, InvalidInputError, CheckerUnavailableError):
+        except KeyError, ImportError, InvalidInputError, CheckerUnavailableError:
             return False
 
     def check(self, event: _Event) -> StatementGenerator[None]:

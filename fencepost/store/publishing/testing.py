@@ -1,7 +1,5 @@
 """Preparing and emptying the database of an application's tests."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Finds and deletes a source's rows of removed tenants and erased events."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Deletes, keeps and requeues the rows of an outbox table that the relay has finished."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Reads what a source's catalog says about its outbox table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, Final
 from uuid import UUID

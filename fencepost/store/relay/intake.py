@@ -1,7 +1,5 @@
 """Turns a source's rows into events. A row's event id never changes, so this is idempotent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

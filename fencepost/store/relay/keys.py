@@ -1,7 +1,5 @@
 """Counts the rows that still need the key with which ``publish`` encrypted them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
@@ -55,5 +53,5 @@ def _key_of(blob: bytes, ring: Keyring) -> str | None:
         if ring.may_have_wrong_key_for_blob(blob):
             return f"{sealing.key_id_of_blob(blob)} (not this one)"
         return ring.key_id_of_blob(blob)
-    except (KeyUnavailableError, UndecryptableError):
+    except KeyUnavailableError, UndecryptableError:
         return None

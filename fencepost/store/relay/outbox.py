@@ -1,7 +1,5 @@
 """The relay's statements on an application's outbox table. Each statement commits by itself."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter

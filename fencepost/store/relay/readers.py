@@ -1,7 +1,5 @@
 """Finds the readers of an outbox table, and stores since when a source has been one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress

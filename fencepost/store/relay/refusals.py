@@ -1,7 +1,5 @@
 """Keeps the rows that a relay has refused, until somebody retries or discards them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Stores sources, and leases each to one worker. Changes need a transaction on the owner node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,12 +1,10 @@
 """Runs a command's or a page's work on sources, without waiting for one that hangs."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from typing import Final, TypeVar
+from typing import Final
 
 import psycopg
 
@@ -14,12 +12,10 @@ from fencepost.relay.sources import SourceSettings
 from fencepost.store.connections import connect_to_source
 from fencepost.store.relay.outbox import SourceError, SourceOutboxTable, to_source_error
 
-T = TypeVar("T")
-
 _MAX_CONNECTIONS: Final = 16
 
 
-def visit_sources(
+def visit_sources[T](
     specs: Sequence[SourceSettings],
     work: Callable[[SourceSettings, SourceOutboxTable], T],
     *,

@@ -1,7 +1,5 @@
 """Backfills: replays that create the deliveries of events that a subscription missed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final

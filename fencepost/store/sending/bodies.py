@@ -1,7 +1,5 @@
 """Stored transformed bodies, filtered-out events, and trying expressions on past events."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -228,7 +226,7 @@ def read_recent_events_of_types(
             payload = keyring.unseal_payload(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
             )
-        except (KeyUnavailableError, UndecryptableError):
+        except KeyUnavailableError, UndecryptableError:
             samples.append(
                 ExpressionTrialResult(
                     id_, type_, created_at, "not_tried", "its payload cannot be decrypted"

@@ -4,14 +4,12 @@ Functions that write need the caller's transaction, and add their audit log entr
 that look up a bulk action by id raise NotFoundError if it does not exist.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from datetime import datetime, timedelta
 from functools import cache, partial
-from typing import Any, Final, Literal, LiteralString, TypeVar
+from typing import Any, Final, Literal, LiteralString
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -59,8 +57,6 @@ STATE_CHANGE_BY_COMMAND: Final[
 }
 """For pause, resume and cancel: the states that allow it, and the column values that it sets."""
 
-ActionT = TypeVar("ActionT", bound=BulkAction)
-
 
 @cache
 def action_columns_sql(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
@@ -83,19 +79,21 @@ def action_columns_sql(kind: type[BulkAction], table: str | None = None) -> sql.
     return sql.SQL(", ").join(masked_columns.get(name, column(name)) for name in names)
 
 
-def get_bulk_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
+def get_bulk_action[ActionT: BulkAction](
+    conn: Connection[Any], kind: type[ActionT], id_: UUID
+) -> ActionT:
     """Return a bulk action."""
     return _query_action_or_raise(conn, kind, id_, _SQL.get_bulk_action)
 
 
-def get_actions(
+def get_actions[ActionT: BulkAction](
     conn: Connection[Any], kind: type[ActionT], ids: Sequence[UUID]
 ) -> Sequence[ActionT]:
     """Return the bulk actions with these ids, leaving out ids that do not exist."""
     return query_actions(conn, kind, _SQL.get_actions, {"ids": list(ids)})
 
 
-def list_running_actions(
+def list_running_actions[ActionT: BulkAction](
     conn: Connection[Any], kind: type[ActionT], maximum: int
 ) -> Sequence[ActionT]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
@@ -109,7 +107,7 @@ def list_running_actions(
     )
 
 
-def list_non_draft_actions(
+def list_non_draft_actions[ActionT: BulkAction](
     conn: Connection[Any],
     kind: type[ActionT],
     *,
@@ -131,13 +129,15 @@ def list_non_draft_actions(
     )
 
 
-def lock_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
+def lock_action[ActionT: BulkAction](
+    conn: Connection[Any], kind: type[ActionT], id_: UUID
+) -> ActionT:
     """Return a bulk action, locked against changes and batches until the transaction ends."""
     require_transaction(conn)
     return _query_action_or_raise(conn, kind, id_, _SQL.lock_action)
 
 
-def draft_action(
+def draft_action[ActionT: BulkAction](
     conn: Connection[Any],
     kind: type[ActionT],
     statement: LiteralString,
@@ -196,7 +196,7 @@ def _is_any_worker_older(conn: Connection[Any], revision: str) -> bool:
     return bool(oldest and oldest < revision)
 
 
-def store_draft(
+def store_draft[ActionT: BulkAction](
     conn: Connection[Any],
     kind: type[ActionT],
     statement: LiteralString,
@@ -276,7 +276,7 @@ def delivery_filter_of(action: BulkAction) -> DeliveryFilter:
     return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
 
 
-def start_action(
+def start_action[ActionT: BulkAction](
     conn: Connection[Any],
     kind: type[ActionT],
     id_: UUID,
@@ -333,7 +333,7 @@ def start_action(
     return started
 
 
-def pause_resume_or_cancel(
+def pause_resume_or_cancel[ActionT: BulkAction](
     conn: Connection[Any], kind: type[ActionT], id_: UUID, verb: PauseResumeOrCancel, *, actor: str
 ) -> ActionT:
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
@@ -352,7 +352,7 @@ def pause_resume_or_cancel(
     return updated_action
 
 
-def _query_action_or_raise(
+def _query_action_or_raise[ActionT: BulkAction](
     conn: Connection[Any], kind: type[ActionT], id_: UUID, statement: LiteralString
 ) -> ActionT:
     for action in query_actions(conn, kind, statement, {"id": id_}):
@@ -360,7 +360,7 @@ def _query_action_or_raise(
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
-def update_action(
+def update_action[ActionT: BulkAction](
     conn: Connection[Any],
     action: ActionT,
     statement: LiteralString,
@@ -384,7 +384,7 @@ def wrong_action_state_error(action: BulkAction) -> ConflictError:
     return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{advice}")
 
 
-def query_actions(
+def query_actions[ActionT: BulkAction](
     conn: Connection[Any],
     kind: type[ActionT],
     statement: LiteralString,

@@ -1,7 +1,5 @@
 """Running one batch of a bulk action, without the deliveries that are locked or refused."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -16,7 +14,6 @@ from fencepost.errors import ConflictError
 from fencepost.models import BulkAction
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import bulk, refused_rows
-from fencepost.store.sending.bulk import ActionT
 
 _SQL = load_named_statements("sending/bulk_batches.sql")
 
@@ -34,7 +31,7 @@ def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
     )
 
 
-def run_batch_skipping_refused(
+def run_batch_skipping_refused[ActionT: BulkAction](
     conn: Connection[Any],
     action: ActionT,
     statement: LiteralString,

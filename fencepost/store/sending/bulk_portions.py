@@ -1,7 +1,5 @@
 """A node's portion of a bulk action. The caller writes one audit log entry for the whole fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 from uuid import UUID
@@ -16,7 +14,6 @@ from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import (
     DRAFT_LIFETIME,
     STATE_CHANGE_BY_COMMAND,
-    ActionT,
     PauseResumeOrCancel,
 )
 
@@ -36,7 +33,7 @@ def distinct_subscription_tenants(
     return fetch_column(conn, _SQL.list_distinct_subscription_tenants, {"subs": list(subs)})
 
 
-def store_counts_per_node(
+def store_counts_per_node[ActionT: BulkAction](
     conn: Connection[Any],
     portion: ActionT,
     nodes: Mapping[str, int | None],

@@ -1,7 +1,5 @@
 """Defers deliveries while their endpoint is down or their type is on hold, and starts probes."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Bulk discards: drafted with exact counts, then run in batches."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 from uuid import UUID

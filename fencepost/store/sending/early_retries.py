@@ -1,7 +1,5 @@
 """Brings retries forward when there is good news of their endpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, LiteralString
 from uuid import UUID

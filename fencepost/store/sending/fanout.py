@@ -1,7 +1,5 @@
 """Turning outbox rows into deliveries, and the notifications that wake an idle worker."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Stores holds on one database. ``deferrals`` and ``leases`` obey them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from typing import Any, Final

@@ -5,14 +5,12 @@ transaction, one such row fails the whole claim. The dataclasses that are built 
 are not frozen, because frozen ones are slow to build.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from functools import partial
 from random import Random
-from typing import Any, LiteralString, NamedTuple, TypeAlias, cast
+from typing import Any, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 import psycopg
@@ -576,7 +574,7 @@ class AttemptStartResult:
     has_timed_out: bool = False
 
 
-AttemptStartParams: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
+type AttemptStartParams = tuple[Lease, str, int] | tuple[Lease, str, int, str]
 """A lease, the masked URL, the configuration's version, and the HTTP method if it is given."""
 
 

@@ -5,14 +5,12 @@ The cause may be a custom trigger or constraint, a corrupted page or a lock.
 later batches skip them for a while. ``fencepost doctor`` and the dashboard show the records.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final, Literal, TypeVar, get_args
+from typing import Any, Final, Literal, get_args
 from uuid import UUID
 
 import psycopg
@@ -28,8 +26,6 @@ log = logging.getLogger(__name__)
 
 _SQL = load_named_statements("sending/refused_rows.sql")
 
-RowT = TypeVar("RowT")
-ResultT = TypeVar("ResultT")
 
 WriteStepName = Literal[
     "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
@@ -121,7 +117,7 @@ def set_short_lock_timeout(conn: Connection[Any]) -> None:
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (_BISECT_LOCK_TIMEOUT,))
 
 
-def write_batch_bisecting(
+def write_batch_bisecting[RowT, ResultT](
     conn: Connection[Any],
     rows: Sequence[RowT],
     write: Callable[[Sequence[RowT]], Iterable[ResultT]],
@@ -212,13 +208,13 @@ def delete_stale_refusals(conn: Connection[Any]) -> bool:
     return delete_batch(conn, _SQL.delete_stale_refusals, after=_REFUSAL_RETENTION)
 
 
-def _split_in_half(rows: Sequence[RowT]) -> list[Sequence[RowT]]:
+def _split_in_half[RowT](rows: Sequence[RowT]) -> list[Sequence[RowT]]:
     """Split rows in half. The first half comes last, so that a stack pops it first."""
     middle = len(rows) // 2
     return [rows[middle:], rows[:middle]]
 
 
-def _write_sub_batch(
+def _write_sub_batch[RowT, ResultT](
     conn: Connection[Any],
     part: Sequence[RowT],
     write: Callable[[Sequence[RowT]], Iterable[ResultT]],

@@ -1,7 +1,5 @@
 """Bulk replays: drafted with exact counts, then run in batches for each subscription."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

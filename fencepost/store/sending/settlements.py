@@ -1,7 +1,5 @@
 """Recording how each lease ends, and which deliveries wait for a missing encryption key."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta

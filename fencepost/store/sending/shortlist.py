@@ -1,7 +1,5 @@
 """Finds the subscriptions with due deliveries, far more cheaply than claims would."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple

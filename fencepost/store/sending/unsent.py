@@ -1,7 +1,5 @@
 """The statements and rules of discards of unsent events. ``discards`` drafts and runs them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The worker registry: heartbeats, health, and which encryption keys each worker has."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta

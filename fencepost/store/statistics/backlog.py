@@ -4,8 +4,6 @@ Counts are capped or sampled, so their cost does not grow with the number of del
 ``sub`` is optional, None means all subscriptions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

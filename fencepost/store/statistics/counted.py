@@ -1,7 +1,5 @@
 """Finds the deliveries behind a figure, in the subscriptions and minutes that counted them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Dead letters by subscription, error class and status. Workers cache large counts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, fields, replace
 from datetime import datetime, timedelta

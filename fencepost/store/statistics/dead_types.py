@@ -1,7 +1,5 @@
 """Counts dead letters by event type."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

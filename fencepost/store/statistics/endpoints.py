@@ -1,7 +1,5 @@
 """How endpoints have answered: last responses, failure streaks, and the causes of failures."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Samples the newest deliveries for event types that always fail."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID

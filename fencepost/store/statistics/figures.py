@@ -9,14 +9,12 @@ A tenant's figures are the sum of its subscriptions' figures. A subscription tha
 the tenant later is included from the next whole minute (or hour).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cache
-from typing import Any, Final, LiteralString, TypeAlias, cast
+from typing import Any, Final, LiteralString, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -59,7 +57,7 @@ _ASSUMED_LONGEST_TRANSACTION: Final = timedelta(hours=1)
 
 _ALL_ROLLUP_PERIOD_LENGTHS: Final = (HALF_HOUR, *figures.ROLLUP_PERIOD_LENGTHS)
 
-_CountedSinceByRollupId: TypeAlias = Mapping[UUID, datetime | None]
+type _CountedSinceByRollupId = Mapping[UUID, datetime | None]
 """The subscription ids whose rollups to read, each with the earliest time to include, if any."""
 
 

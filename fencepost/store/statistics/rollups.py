@@ -18,8 +18,6 @@ which is immutable and committed first, so it does not matter which run counts i
 Call the functions that write in the READ COMMITTED transaction of ``try_lock_rollups``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Reads the size and trend of the backlog, and the deliveries that have been due the longest."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

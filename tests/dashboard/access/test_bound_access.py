@@ -1,7 +1,5 @@
 """Tokens and sessions that are bound to a tenant, and the views that confine them."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from uuid import uuid4
 

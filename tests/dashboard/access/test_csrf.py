@@ -1,7 +1,5 @@
 """CSRF protection: tokens, origin checks, and no changes by GET."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Encoding and decoding of pagination cursors, and rejection of altered ones."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 from uuid import UUID, uuid4
 

@@ -1,7 +1,5 @@
 """A token with the role customer can do what the portal can, and no more, on every route."""
 
-from __future__ import annotations
-
 import re
 from uuid import uuid4
 

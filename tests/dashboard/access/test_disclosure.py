@@ -1,7 +1,5 @@
 """Database and configuration errors are shown in detail only to authenticated operators."""
 
-from __future__ import annotations
-
 import re
 import uuid
 

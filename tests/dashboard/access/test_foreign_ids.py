@@ -3,8 +3,6 @@
 Routes come from the URL map, and filters from what each route declares or is seen to read.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """A token cannot create a credential with more scopes or a longer lifetime than its own."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tenant views omit the rows that a tenant may not see, and mask only the listed columns."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg import sql
 

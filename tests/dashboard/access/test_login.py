@@ -1,7 +1,5 @@
 """Login by password and by link: rate limits, sessions, cookies and redirects."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable

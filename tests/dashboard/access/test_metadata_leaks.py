@@ -1,7 +1,5 @@
 """A tenant cannot learn the installation's names or volume, or shadow a subscription's name."""
 
-from __future__ import annotations
-
 import base64
 import re
 import zlib

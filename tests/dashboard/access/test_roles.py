@@ -1,7 +1,5 @@
 """Every route declares and enforces a required role, and denied changes are audited."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Logging in through a real OpenID provider."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

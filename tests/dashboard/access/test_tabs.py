@@ -1,7 +1,5 @@
 """Each portal session has its own URL prefix, so that tabs with different logins stay apart."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

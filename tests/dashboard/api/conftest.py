@@ -4,8 +4,6 @@ Cloning a database for every test would take longer than the tests. So each test
 event types, and counts only its own rows.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator, Mapping

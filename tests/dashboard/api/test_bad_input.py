@@ -3,8 +3,6 @@
 The numbers are those of ``bad_inputs``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

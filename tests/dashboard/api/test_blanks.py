@@ -1,7 +1,5 @@
 """Blank and null values in ``apply``, command options, API parameters and the client."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from click.testing import CliRunner

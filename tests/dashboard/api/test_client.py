@@ -1,7 +1,5 @@
 """The Python client: every operation against the real server, and its retries and errors."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -301,7 +299,7 @@ def test_unkeyed_post_is_retried_only_if_it_certainly_had_no_effect(
     with Receiver(script) as server, Fencepost(server.url, "t") as client:
         try:
             client.deliveries.discard(uuid4())
-        except (errors.UnavailableError, errors.NoAnswerError):
+        except errors.UnavailableError, errors.NoAnswerError:
             assert made == 1
         assert len(server.requests) == made
 

@@ -1,7 +1,5 @@
 """The client retries a creating call whose response was lost, and creates no duplicate."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Deliveries through the API: pagination, list filters, timelines, replay and discard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """Bulk discards through the API."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID, uuid4
 

@@ -1,7 +1,5 @@
 """Randomly generated requests get a success or a 4xx response, never a 5xx."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.parse import quote

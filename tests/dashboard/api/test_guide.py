@@ -1,7 +1,5 @@
 """The API's guide can be followed: its blocks run, in their order, as a reader would run them."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

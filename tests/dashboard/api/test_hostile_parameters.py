@@ -3,8 +3,6 @@
 A token may also read pages, so one client requests both. The numbers are those of ``bad_inputs``.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import pytest

@@ -3,8 +3,6 @@
 The numbers are those of ``bad_inputs``.
 """
 
-from __future__ import annotations
-
 import pytest
 
 HOSTS = {

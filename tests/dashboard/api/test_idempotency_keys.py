@@ -1,7 +1,5 @@
 """A creating call that is made twice with one ``Idempotency-Key`` takes effect once."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta

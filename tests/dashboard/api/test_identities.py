@@ -1,7 +1,5 @@
 """Managing users and tokens through the API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``fencepost listen`` and the polls behind it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """The OpenAPI document is valid, complete and up to date."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

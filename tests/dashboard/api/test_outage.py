@@ -1,7 +1,5 @@
 """The API answers 503 while its database is unreachable or slow, and recovers afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

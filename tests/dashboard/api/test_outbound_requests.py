@@ -1,7 +1,5 @@
 """Only workers send requests to endpoints, and no delivery loops back into Fencepost."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 from uuid import UUID

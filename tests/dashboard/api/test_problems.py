@@ -1,7 +1,5 @@
 """How exceptions become ``application/problem+json`` responses on every API route."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

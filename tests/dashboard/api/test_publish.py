@@ -1,7 +1,5 @@
 """Publishing single events and batches over HTTP: payloads are sealed and stored unchanged."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

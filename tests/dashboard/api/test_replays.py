@@ -1,7 +1,5 @@
 """Bulk replays over HTTP: exact counts first, then start, pause, resume, cancel."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

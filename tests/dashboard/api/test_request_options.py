@@ -1,7 +1,5 @@
 """Filters, transformations, credentials and public keys through the API."""
 
-from __future__ import annotations
-
 import base64
 import json
 from datetime import UTC, datetime, timedelta

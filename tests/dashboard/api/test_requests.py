@@ -1,7 +1,5 @@
 """Bodies, fields and parameters: read strictly, refused by name, never a 500."""
 
-from __future__ import annotations
-
 import io
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Publishing through gunicorn over raw sockets: framing, timeouts and repeated headers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The JSON field names that clients rely on: fields may be added, but not renamed."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta, timezone
 from typing import ForwardRef, is_typeddict

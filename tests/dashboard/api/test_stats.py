@@ -1,7 +1,5 @@
 """Delivery statistics for a time window, through the API."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID, uuid4
 

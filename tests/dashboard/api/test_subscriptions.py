@@ -1,7 +1,5 @@
 """Creating, changing, listing and removing subscriptions through the API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Where tenants meet other features: names, drafts, erasure and large backlogs."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

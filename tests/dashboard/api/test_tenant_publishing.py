@@ -1,7 +1,5 @@
 """Publishing for a tenant through every interface: each tenant gets only its own events."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from enum import Enum

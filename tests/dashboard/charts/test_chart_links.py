@@ -1,7 +1,5 @@
 """Links from charts and alerts to their deliveries, and comparisons with earlier periods."""
 
-from __future__ import annotations
-
 import html
 import re
 from datetime import UTC, datetime, timedelta

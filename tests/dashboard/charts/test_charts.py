@@ -1,7 +1,5 @@
 """Layout of bar and line charts: positions, scales, ticks and titles."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Strips: the timelines of an event's deliveries, each on one line, on a shared time axis."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import pairwise

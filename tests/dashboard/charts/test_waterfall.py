@@ -1,7 +1,5 @@
 """Splitting a delivery's timeline into stages, and laying them out as a waterfall chart."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Portal links, sessions, framing and branding, and the internals hidden from customers."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """What customers see of their deliveries, in the portal and with a bound token."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The customers' documentation, the code that it shows, and the event type picker."""
 
-from __future__ import annotations
-
 import html
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Adding, editing, testing and pausing endpoints in the portal, and the limits on that."""
 
-from __future__ import annotations
-
 import html
 import re
 from concurrent.futures import ThreadPoolExecutor

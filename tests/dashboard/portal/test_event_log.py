@@ -1,7 +1,5 @@
 """A tenant's event log shows each event with its routing, and omits private event types."""
 
-from __future__ import annotations
-
 import html
 import re
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Portal links: their token scope, user and display names, and return URL."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.dashboard import Api, portal_client, portal_link

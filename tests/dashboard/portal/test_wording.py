@@ -1,7 +1,5 @@
 """The portal's error messages and hints for customers, and safe rendering of Markdown."""
 
-from __future__ import annotations
-
 import html
 import re
 

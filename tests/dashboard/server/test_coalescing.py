@@ -1,7 +1,5 @@
 """Concurrent calls with one key share a result, but never one begun before they arrived."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Responses while the database is down, unmigrated, locked or slow."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A dashboard on the internet: load balancer probes, and the portal-only mode."""
 
-from __future__ import annotations
-
 import re
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The dashboard as a process: startup, connections and shutdown."""
 
-from __future__ import annotations
-
 import http.client
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Per-tenant limits on concurrent requests, and the capacity kept for publishing and probes."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Requests queue per tenant, so that one tenant cannot use up the threads or sockets."""
 
-from __future__ import annotations
-
 import json
 import resource
 import socket

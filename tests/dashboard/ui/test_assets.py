@@ -1,7 +1,5 @@
 """Static files: checksums of vendored files, size budgets, hashed names and caching."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Counts that reach their cap are estimated beyond it, or marked as capped."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Displaying payloads and response bodies: charsets, compression, JSON, hex and escaping."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Formatting of durations, timestamps and axis labels."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Every delivery state, trail fact and segment kind has a display style."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.dashboard.ui import presentation

@@ -1,7 +1,5 @@
 """Templates comply with the Content Security Policy, escape text and include CSRF tokens."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

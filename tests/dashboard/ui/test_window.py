@@ -1,7 +1,5 @@
 """The reader's time zone, From and To, and the navigation on error pages."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

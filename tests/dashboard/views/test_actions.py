@@ -1,7 +1,5 @@
 """Actions on a single delivery or subscription, and their confirmation pages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The audit log's page and API: entries, filters and pagination."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

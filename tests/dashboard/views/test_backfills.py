@@ -1,7 +1,5 @@
 """Backfills, replays of what failed since a time, and a tenant's hourly limit on both."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Bulk replays and discards that were started: their progress, and how they are stopped."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

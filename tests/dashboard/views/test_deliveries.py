@@ -1,7 +1,5 @@
 """The delivery list: rows, live refresh, counts, scan limits and selection."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from html import unescape

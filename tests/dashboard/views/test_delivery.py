@@ -1,7 +1,5 @@
 """One delivery's page: its timeline, its attempts, and its payload for those who may see it."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

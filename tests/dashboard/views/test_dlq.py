@@ -1,7 +1,5 @@
 """The DLQ page: grouping, listing, selection for bulk actions, and CSV export."""
 
-from __future__ import annotations
-
 import csv
 import html
 import re

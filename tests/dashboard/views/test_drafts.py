@@ -1,7 +1,5 @@
 """Drafts of bulk replays and discards: their counts, and the confirmation that starts them."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An event's payload and failures, and the delivery list as CSV."""
 
-from __future__ import annotations
-
 import csv
 import html
 import re

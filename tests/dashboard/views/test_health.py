@@ -1,7 +1,5 @@
 """Changes of a subscription's health, and the cost of surveying all subscriptions."""
 
-from __future__ import annotations
-
 import socket
 from datetime import timedelta
 

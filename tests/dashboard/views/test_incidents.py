@@ -1,7 +1,5 @@
 """Incident pages and their send-missing action, and the matching API routes and commands."""
 
-from __future__ import annotations
-
 import html
 import re
 from contextlib import closing

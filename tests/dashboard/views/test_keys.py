@@ -1,7 +1,5 @@
 """Encryption key ids, and deliveries that wait for a missing key, in pages, API and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from html import unescape

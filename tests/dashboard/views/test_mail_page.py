@@ -1,7 +1,5 @@
 """The mail page and API: test messages, unsent mail, and the roles that see recipients."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 from uuid import uuid4

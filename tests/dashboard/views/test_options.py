@@ -1,7 +1,5 @@
 """Filters, transformations, credentials and request options in the dashboard and the portal."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

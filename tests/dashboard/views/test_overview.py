@@ -1,7 +1,5 @@
 """The overview page: tiles, charts and alerts agree with the database and their linked lists."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

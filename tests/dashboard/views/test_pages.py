@@ -1,7 +1,5 @@
 """Behaviour common to all pages: headers, htmx fragments, ETags, errors and trusted hosts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The form that publishes an event."""
 
-from __future__ import annotations
-
 import html
 import re
 

@@ -1,7 +1,5 @@
 """Replaying what a cancelled replay did not reach, and leaving out what was delivered."""
 
-from __future__ import annotations
-
 from uuid import UUID
 from zoneinfo import ZoneInfo
 

@@ -1,7 +1,5 @@
 """A page's action that conflicts with its target's state is audited as refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The search page: ids, idempotency keys, names and event types."""
 
-from __future__ import annotations
-
 import html
 import re
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Pages show the rows that the database refuses."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

@@ -1,7 +1,5 @@
 """Display preferences, which are stored in cookies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The pages and metrics of sources."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

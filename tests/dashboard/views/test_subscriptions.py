@@ -1,7 +1,5 @@
 """The subscription table and a subscription's page: sorting, statistics and banners."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

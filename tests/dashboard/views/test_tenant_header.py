@@ -1,7 +1,5 @@
 """Requests to an all-tenants (``*``) subscription name the event's tenant in a header."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.publish import publish

@@ -1,7 +1,5 @@
 """The pages of tenants, the tenant filter, and what a bound session is shown."""
 
-from __future__ import annotations
-
 import csv
 import html
 import re

@@ -1,7 +1,5 @@
 """Arbitrary response and payload bytes are stored, and shown without running in the browser."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

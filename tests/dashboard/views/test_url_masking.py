@@ -1,7 +1,5 @@
 """An endpoint's URL can contain a token, so it is masked for every role but admin."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

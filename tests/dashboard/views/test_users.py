@@ -1,7 +1,5 @@
 """Admins manage users and tokens, and users manage their own password and sessions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

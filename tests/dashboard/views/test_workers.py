@@ -1,7 +1,5 @@
 """The workers page and API: health, leases, throughput and fenced writes."""
 
-from __future__ import annotations
-
 import re
 
 from flask import Flask

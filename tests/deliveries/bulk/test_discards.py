@@ -1,7 +1,5 @@
 """Drafting and running bulk discards. Tests commit, since a draft sees only committed rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

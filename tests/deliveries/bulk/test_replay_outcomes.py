@@ -1,7 +1,5 @@
 """A bulk replay counts the outcomes of its deliveries, and pauses when most attempts fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """ReplayThrottle limits claims of replayed deliveries while a bulk replay is requeuing."""
 
-from __future__ import annotations
-
 from fencepost.worker.sending.claim import (
     REPLAY_THROTTLE_TTL_SECONDS,
     THROTTLED_REPLAY_INTERVAL_SECONDS,

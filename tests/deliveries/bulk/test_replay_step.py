@@ -1,7 +1,5 @@
 """BulkReplayStep: concurrent workers, the replay's rate, and pause, resume and cancel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Drafting, starting and listing bulk replays. Tests commit: a draft sees only committed rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Which deliveries a bulk replay requeues, and in which order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

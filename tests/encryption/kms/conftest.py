@@ -1,7 +1,5 @@
 """Gives each test a running local AWS KMS, and points the AWS environment variables at it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """No page or API call holds a connection while it waits for AWS KMS."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

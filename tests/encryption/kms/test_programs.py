@@ -1,7 +1,5 @@
 """Real workers and a dashboard with KMS-wrapped keys, through a rotation and a KMS outage."""
 
-from __future__ import annotations
-
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

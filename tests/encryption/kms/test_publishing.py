@@ -1,7 +1,5 @@
 """Publishing over HTTP holds no connection while it waits for AWS KMS."""
 
-from __future__ import annotations
-
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.kms import KmsClient

@@ -1,7 +1,5 @@
 """Rotating KMS-wrapped keys, and switching between them and local keys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

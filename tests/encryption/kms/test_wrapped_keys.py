@@ -1,7 +1,5 @@
 """All processes load the same KMS-wrapped keys, and do not need KMS afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Fixtures for tests that run a whole installation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -4,8 +4,6 @@ Marker strings are used as payloads and secrets, through every interface. Everyt
 searched for them. Control strings that are not secret must be found, which shows the search works.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

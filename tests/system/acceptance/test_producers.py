@@ -1,7 +1,5 @@
 """From a producer's commit to the receiver, by every library that a producer may use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID

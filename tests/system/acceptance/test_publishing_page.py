@@ -1,7 +1,5 @@
 """The code blocks of the publishing guide publish events that the example receivers process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -4,8 +4,6 @@
 of its payloads is then sent along with the hostile and the generated ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

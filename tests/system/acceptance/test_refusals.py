@@ -1,7 +1,5 @@
 """The database rejects illegal changes to a delivery, by a superuser or a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any

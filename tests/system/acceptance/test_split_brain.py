@@ -1,7 +1,5 @@
 """Two workers believe that they hold one lease. ``delivery show`` says which was fenced out."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Fixtures for Chromium against a real dashboard. Unexpected console output fails the test."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator

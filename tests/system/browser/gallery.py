@@ -1,7 +1,5 @@
 """Takes screenshots of every page: ``make screenshots``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

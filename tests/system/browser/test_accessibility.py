@@ -1,7 +1,5 @@
 """Every page passes axe-core, and live updates do not flood screen readers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import chain

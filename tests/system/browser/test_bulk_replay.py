@@ -1,7 +1,5 @@
 """A bulk replay covers exactly its draft, needs confirmation, and runs on with its page closed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Dragging over a chart selects a window of time, and a click opens a bar."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 from urllib.parse import parse_qs, urlsplit

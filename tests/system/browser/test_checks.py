@@ -1,7 +1,5 @@
 """Every numbered browser check has a test, whichever tests a run selects."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

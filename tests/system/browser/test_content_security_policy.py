@@ -1,7 +1,5 @@
 """No page violates the content security policy (CSP) or overflows, in any theme or width."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Copied ids, payloads and commands are exact and contain no secret. Markup is escaped."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A list's filters are in its URL, so they survive sharing, Back, Forward and a reload."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from uuid import uuid4
 

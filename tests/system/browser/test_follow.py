@@ -1,7 +1,5 @@
 """Follow and the live indicator say when they have stopped, and resume by themselves."""
 
-from __future__ import annotations
-
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site

@@ -1,7 +1,5 @@
 """From an empty installation to a timeline, and through an incident, by clicks alone."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

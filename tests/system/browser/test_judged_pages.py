@@ -1,7 +1,5 @@
 """The judge walks the dashboard and the portal, of an ordinary installation and of a busy one."""
 
-from __future__ import annotations
-
 import pytest
 
 from support import page_judge as judge

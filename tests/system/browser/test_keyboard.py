@@ -1,7 +1,5 @@
 """Keyboard use: the focus is visible, and shortcuts fire only when intended."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

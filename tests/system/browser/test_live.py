@@ -1,7 +1,5 @@
 """Pages update live, without a reload and without moving the focus or the scroll position."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Live updates while they are paused, and while the server is unreachable."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

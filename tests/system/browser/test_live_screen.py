@@ -1,7 +1,5 @@
 """A real worker's transitions reach the screen quickly, and do not disturb the user."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

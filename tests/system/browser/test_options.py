@@ -1,7 +1,5 @@
 """The optional groups of the subscription form."""
 
-from __future__ import annotations
-
 from playwright.sync_api import expect
 
 from support.browser import violations

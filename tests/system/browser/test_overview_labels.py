@@ -1,7 +1,5 @@
 """The overview's labels stay apart and on the screen, whatever its width."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """Logging in, display preferences and list filters in a browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Paging through the DLQ while dead letters come and go."""
 
-from __future__ import annotations
-
 import random
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The portal inside the example application, and alone, with a real worker."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

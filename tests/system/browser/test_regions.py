@@ -1,7 +1,5 @@
 """A page region that fails to refresh keeps its content, and the page shows the error."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

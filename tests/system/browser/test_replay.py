@@ -1,7 +1,5 @@
 """Replaying from the DLQ page: the confirmation dialog, the keyboard, and no JavaScript."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Selecting dead letters: with the mouse, with the keyboard alone, all that match, and live."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

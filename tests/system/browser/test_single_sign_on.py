@@ -1,7 +1,5 @@
 """Single sign-on in Chromium: its cookie rules and the content security policy apply."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

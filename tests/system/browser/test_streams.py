@@ -1,7 +1,5 @@
 """Live streams beyond the server's limit get a 503, and pages stay responsive."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

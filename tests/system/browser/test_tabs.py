@@ -1,7 +1,5 @@
 """Several logins in one browser: each page acts for the one that it was opened with."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

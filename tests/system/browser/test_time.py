@@ -1,7 +1,5 @@
 """The From and To filters, the clock, and layout shifts while scripts load."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A delivery's drawn timeline matches the segments that the API returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any

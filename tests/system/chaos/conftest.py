@@ -1,7 +1,5 @@
 """Fixtures for tests that kill, freeze or starve real processes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """``make chaos``: inject every fault of the catalogue, and print each result."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

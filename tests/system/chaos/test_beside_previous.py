@@ -1,7 +1,5 @@
 """The previous release's programs keep working after the migration, beside this release's."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

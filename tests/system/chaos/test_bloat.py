@@ -1,7 +1,5 @@
 """Autovacuum clears the bloat that a long-lived snapshot causes, once the snapshot is closed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

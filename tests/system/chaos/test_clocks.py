@@ -1,7 +1,5 @@
 """Wrong and jumping clocks. Leases and signatures use only the database's clock."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from typing import Any

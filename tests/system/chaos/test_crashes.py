@@ -1,7 +1,5 @@
 """Workers are killed or frozen at each step. No event is lost, and trails explain duplicates."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Receivers and workers die at the worst moments: every event has its effect exactly once."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

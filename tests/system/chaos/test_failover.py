@@ -1,7 +1,5 @@
 """The primary crashes under load, and a synchronous or lagging standby takes over."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Workers are frozen, killed, drained and slowed down while other workers continue."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker is killed in the middle of each of its statements, which must be atomic."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Mapping
 from types import MappingProxyType

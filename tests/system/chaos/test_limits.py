@@ -3,8 +3,6 @@
 One rate and one number of workers is tried; with ``TEST_LIMITS=all``, every pair of them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from bisect import bisect_left

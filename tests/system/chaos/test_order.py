@@ -1,7 +1,5 @@
 """An ordered subscription keeps its order while workers are killed and frozen."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

@@ -1,7 +1,5 @@
 """PostgreSQL stops under load and restarts. No event is lost, and workers keep running."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -3,8 +3,6 @@
 ``TEST_RAMP=100000`` makes the backlog a large one.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Real workers relay while sources freeze, our database fails over, and they freeze themselves."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import ExitStack

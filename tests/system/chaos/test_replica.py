@@ -1,7 +1,5 @@
 """Exports and statistics are read from a replica, but never from a stale one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

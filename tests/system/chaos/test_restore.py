@@ -1,7 +1,5 @@
 """The database is restored: to an earlier moment while workers run, and in another cluster."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Programs survive running out of database connections, file descriptors or log space."""
 
-from __future__ import annotations
-
 import re
 import resource
 import signal

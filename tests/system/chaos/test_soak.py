@@ -1,7 +1,5 @@
 """A short soak; ``make soak`` is the long one."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A worker's thread or whole process stalls, and other workers take over its deliveries."""
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import threading

@@ -3,8 +3,6 @@
 ``TEST_SEED`` sets the seed, and ``TEST_STORM_SECONDS`` the duration.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

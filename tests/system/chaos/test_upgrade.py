@@ -1,7 +1,5 @@
 """Upgrades keep all data. The previous release's workers may keep running; older ones may not."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Every program connects to PostgreSQL over TLS, and rejects an untrusted certificate."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The image runs as the Compose file, the Kubernetes manifests and the guide describe."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A Prometheus that scrapes a real Fencepost has data for every panel, and pages in an outage."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

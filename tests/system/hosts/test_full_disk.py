@@ -1,7 +1,5 @@
 """PostgreSQL's disk fills up, and no acknowledged event is lost."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """E-mail through a real Postfix, which listens on loopback and relays nowhere."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 ``TEST_CUT_SECONDS=20`` leaves the cable cut for longer than connections live.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from bisect import bisect_left

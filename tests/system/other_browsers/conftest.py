@@ -1,7 +1,5 @@
 """Firefox and WebKit on a real dashboard and worker, over plain HTTP and over HTTPS."""
 
-from __future__ import annotations
-
 import sys
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """An operator's main tasks on the dashboard, in Firefox and WebKit."""
 
-from __future__ import annotations
-
 import pytest
 from selenium.webdriver import ActionChains, Keys
 

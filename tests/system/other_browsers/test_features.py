@@ -1,7 +1,5 @@
 """Firefox and WebKit support the CSS and JavaScript features that our pages use."""
 
-from __future__ import annotations
-
 import re
 
 from fencepost.resources import resource_path

@@ -1,7 +1,5 @@
 """A customer's main tasks in the portal, in a tab and in a frame, in Firefox and WebKit."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

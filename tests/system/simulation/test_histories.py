@@ -3,8 +3,6 @@
 ``make model`` plays many histories, other ones each time. Here the first few are played.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import random

@@ -4,8 +4,6 @@
 By default, a scripted sequence and a few drawn ones run.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

@@ -3,8 +3,6 @@
 ``make model.small`` plays many histories, other ones each time. Here each episode is played once.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -5,8 +5,6 @@ and removes endpoints, often while their node lags or has lost its slot. Losses,
 disobeyed edits are judged from what producers and the operator were told, and the receiver saw.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -6,8 +6,6 @@ drops connections and crashes, and each application switches over to its standby
 that were committed are then compared with the events, and with what the receiver accepted.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import signal

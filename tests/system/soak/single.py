@@ -5,8 +5,6 @@ and crashes, and receivers fail requests and lose responses. One receiver uses t
 payments. At the end, acknowledged events, trails, received requests and payments are compared.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import shutil

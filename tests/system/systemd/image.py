@@ -1,7 +1,5 @@
 """Builds a Debian disk image with systemd, and with every package that the tests need offline."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

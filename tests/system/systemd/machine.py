@@ -1,7 +1,5 @@
 """Debian in QEMU, without a network, and root's shell on its second serial port."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re
@@ -76,7 +74,7 @@ def boot(image: Path, folder: Path) -> Iterator[Machine]:
         with _start(image, folder, accelerator) as machine:
             try:
                 machine.expect("# ", seconds)
-            except (TimeoutError, EOFError):
+            except TimeoutError, EOFError:
                 continue  # KVM is missing, or opens and does not work, as in some virtual machines
             machine.start_shell()
             machine.eventually("systemctl is-active multi-user.target")

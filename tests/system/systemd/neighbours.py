@@ -4,8 +4,6 @@ The receiver adds each body to /srv/received, and with its headers to /srv/reque
 answer while /srv/hold exists.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

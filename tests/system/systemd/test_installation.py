@@ -1,7 +1,5 @@
 """The manual's installation, on a Debian in QEMU. Its commands come from the pages."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

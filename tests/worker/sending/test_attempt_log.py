@@ -1,7 +1,5 @@
 """AttemptLogBuffer writes one log line per attempt, in batches."""
 
-from __future__ import annotations
-
 import io
 import logging
 from collections.abc import Iterator

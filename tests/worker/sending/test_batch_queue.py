@@ -1,7 +1,5 @@
 """BatchQueue collects items into batches, without delaying urgent ones."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Keys go missing and are replaced, and secrets change, while deliveries wait: none is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

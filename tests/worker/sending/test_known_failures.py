@@ -1,7 +1,5 @@
 """Failure cases known from other projects, run against a whole worker in this process."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import zlib

@@ -1,7 +1,5 @@
 """PostgreSQL commits a worker's statement, but the connection drops before the response."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A worker gets its tokens from a real OAuth2 server, which is Authlib's."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """How often a worker asks for a token, over days on a clock that the test moves."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from types import SimpleNamespace

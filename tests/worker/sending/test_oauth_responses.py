@@ -1,7 +1,5 @@
 """Parsing a token response yields a token, or an error message without secrets."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.models import AttemptResult

@@ -1,7 +1,5 @@
 """A worker's v1a signatures are accepted by a public library, and by ours."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A worker applies a subscription's deadline, success rules and certificate, and the proxy."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from json import loads

@@ -1,7 +1,5 @@
 """Retry, replay and wake-up failures known from other projects, run against a whole worker."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """The signatures that a worker sends verify with each valid secret."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """RequestRateTracker: a worker's request rate and p95 latency over the last five minutes."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.worker.sending.throughput import THROUGHPUT_WINDOW_SECONDS, RequestRateTracker

@@ -1,7 +1,5 @@
 """Fixtures: a client of each transport, raw servers to send to, and certificates."""
 
-from __future__ import annotations
-
 import gc
 import ssl
 from collections.abc import Callable, Iterator

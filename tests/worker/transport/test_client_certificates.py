@@ -1,7 +1,5 @@
 """A request shows its own client certificate and trusts its own authority, and never another's."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Many concurrent requests: hanging ones do not delay the others, and none is sent twice."""
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess

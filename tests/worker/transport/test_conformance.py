@@ -1,7 +1,5 @@
 """Both transports and ``fencepost listen`` send the same requests and read responses alike."""
 
-from __future__ import annotations
-
 import gzip
 import ssl
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The bytes of a request, connection reuse, concurrency limits and broken connections."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A request ends in time, whatever the other side does or does not do."""
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Each connection has one DNS lookup, and goes only to addresses that passed the egress rules."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How long an idle connection is kept."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.worker.transport.head import parse_keep_alive_seconds

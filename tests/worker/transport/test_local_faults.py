@@ -1,7 +1,5 @@
 """Running out of file descriptors or threads is a local error, not the receiver's failure."""
 
-from __future__ import annotations
-
 import os
 import resource
 import threading

@@ -1,7 +1,5 @@
 """Behaviour specific to the native transport: its event loop and TLS session resumption."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 import time

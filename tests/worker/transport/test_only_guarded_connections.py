@@ -1,7 +1,5 @@
 """Only the transports, which check addresses, may connect to URLs that users supply."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Requests go through the outgoing proxy, and the address guard stays in force."""
 
-from __future__ import annotations
-
 import base64
 from ipaddress import ip_network
 

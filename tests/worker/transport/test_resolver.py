@@ -1,7 +1,5 @@
 """DnsResolver shares concurrent lookups, limits their number, and briefly caches failures."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

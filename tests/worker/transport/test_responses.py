@@ -1,7 +1,5 @@
 """Every response, however malformed, yields a status or an error class."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import tracemalloc

@@ -1,7 +1,5 @@
 """A connection is reused only while it is young and clean, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import select
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """A lookup may take as long as the system gives it, as when the first name server is silent."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """TLS to receivers: certificate checks, versions, ciphers and deadlines."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which subscriptions an event matches, and how many events are fanned out in one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID

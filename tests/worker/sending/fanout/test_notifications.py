@@ -3,8 +3,6 @@
 Producers notify only while a worker's notify request is set (``is_marked``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

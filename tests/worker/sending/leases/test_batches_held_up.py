@@ -1,7 +1,5 @@
 """Fan-out, bulk actions and upkeep go on when one of their rows is refused or locked."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """A share grows past the usual one only while its receiver keeps up, and leaves room for others."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from uuid import uuid4
 

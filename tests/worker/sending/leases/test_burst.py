@@ -1,7 +1,5 @@
 """One tenant's burst beside a quiet tenant, on a clock that only statements and requests move."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

@@ -1,7 +1,5 @@
 """How many subscriptions a claim visits, given how many the previous claim needed."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

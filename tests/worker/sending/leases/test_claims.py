@@ -1,7 +1,5 @@
 """Which deliveries a claim leases, how subscriptions share slots, and the recorded wait reason."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 from uuid import UUID

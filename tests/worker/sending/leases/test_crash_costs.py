@@ -1,7 +1,5 @@
 """A worker or database crash at any point costs only time and perhaps a duplicate request."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An idle worker times its next claim by when the next delivery is due."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

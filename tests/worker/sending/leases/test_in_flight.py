@@ -1,7 +1,5 @@
 """LeaseRegistry: free capacity, lease renewal, and which outcomes may wait for a batch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """Concurrent and repeated claims, heartbeats and outcome writes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

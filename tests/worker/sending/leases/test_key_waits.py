@@ -1,7 +1,5 @@
 """Backoff for deliveries whose encryption key is missing."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from fencepost.worker.sending.prepare import (

@@ -1,7 +1,5 @@
 """Leases: recording attempts, renewal, expiry, and fencing of stale workers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Claims enforce max_in_flight, rate limits and ordering across all workers."""
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A worker keeps one copy of a large payload, and only so many bytes of them."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import threading

@@ -4,8 +4,6 @@ With 300,000 deliveries waiting: fresh statistics and those of the empty table,
 each with custom and generic plans.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

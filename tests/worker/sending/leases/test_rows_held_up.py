@@ -1,7 +1,5 @@
 """How a worker handles single rows that stay locked, or that the database refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Any

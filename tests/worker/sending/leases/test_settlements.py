@@ -1,7 +1,5 @@
 """Recording outcomes: the new state, the trail's rows, and the pause after a 410."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

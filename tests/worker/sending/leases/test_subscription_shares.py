@@ -1,7 +1,5 @@
 """A subscription's share of a worker's slots grows with successes and shrinks with failures."""
 
-from __future__ import annotations
-
 from uuid import UUID, uuid4
 
 from fencepost.worker.sending import shares

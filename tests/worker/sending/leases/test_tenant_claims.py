@@ -1,7 +1,5 @@
 """Tenants take turns and have their own pause and limits, which old workers cannot bypass."""
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta

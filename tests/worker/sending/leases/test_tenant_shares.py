@@ -1,7 +1,5 @@
 """No tenant takes a whole worker, and subscriptions without a tenant together count as one."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencepost.publish import publish

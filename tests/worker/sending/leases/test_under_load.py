@@ -1,7 +1,5 @@
 """A busy worker starts few statements, and its trail still has the true times."""
 
-from __future__ import annotations
-
 from collections import Counter
 from unittest.mock import patch
 
