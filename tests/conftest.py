@@ -39,9 +39,9 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from support import WITHOUT_ROLES, cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
 from support.databases import Databases, FixedTemplate
-from support.fleet import Servers, make_template
 from support.markup import compact_test_responses
 from support.records import Records
+from support.servers import Servers, make_template
 from support.transitions import acting_as, make_step
 from support.waiting import Clock
 
@@ -53,14 +53,11 @@ KEYS = Keyring.generate_key_setting()
 ENDPOINT_KEYS = Keyring.generate_key_setting()
 SECRET_KEY = "signs the cookies and cursors of tests"
 TEMPLATE = "fencepost_template"
-SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}
+SLOW_FOLDERS = {"acceptance", "browser", "chaos", "guest", "kms"}
 # These files, slow tests included, also run on other versions of PostgreSQL, Python and libraries.
 DEPEND_ON_VERSIONS = (
     "dashboard/api/test_fast_path.py",
     "database_tls/*",
-    "fleet/test_embargoes.py",
-    "fleet/test_membership.py",
-    "fleet/test_removal.py",
     "leases/test_*claims.py",
     "test_*plans.py",
     "store/test_database_settings.py",
@@ -114,7 +111,7 @@ def _only_to_loopback(connect):
 # An audit hook would do, but takes 4% of this process's time.
 socket.socket.connect = _only_to_loopback(socket.socket.connect)
 socket.socket.connect_ex = _only_to_loopback(socket.socket.connect_ex)
-gc.set_threshold(20_000)  # Python 3.11's 700 costs a tenth of this process's time
+gc.set_threshold(20_000)  # the default collects ten times as often
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -145,7 +142,7 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.parent.name in SLOW_FOLDERS:
             item.add_marker(pytest.mark.slow)
-        if {"server", "node_template"}.isdisjoint(item.fixturenames):
+        if {"server", "server_template"}.isdisjoint(item.fixturenames):
             item.add_marker(pytest.mark.unit)
         if _depends_on_versions(item.path):
             item.add_marker(pytest.mark.versions)
@@ -399,31 +396,19 @@ def replay_step(db_url: str) -> Iterator[BulkReplayStep]:
     link.close()
 
 
-# fleets
+# further servers
 
 
 @pytest.fixture(scope="session")
-def node_template():
+def server_template():
     """A stopped, migrated data folder."""
     folder = Path(tempfile.mkdtemp(prefix="fencepost-test-", dir=_memory_folder()))
     yield make_template(folder / "home")
     shutil.rmtree(folder)
 
 
-@pytest.fixture(scope="session")
-def new_servers(node_template):
-    """For fixtures that keep a fleet for a whole module: ``with new_servers() as servers``."""
-    return lambda: Servers(node_template, (Keyring.parse(ENDPOINT_KEYS), Keyring.parse(KEYS)))
-
-
 @pytest.fixture
-def servers(new_servers):
-    """No servers yet. ``servers.join("b", "c")`` makes a fleet of three."""
-    with new_servers() as made:
+def servers(server_template):
+    """No servers yet. ``servers.start("a")`` starts one."""
+    with Servers(server_template, (Keyring.parse(ENDPOINT_KEYS), Keyring.parse(KEYS))) as made:
         yield made
-
-
-@pytest.fixture
-def fleet(servers):
-    """The owner ``fleet.a`` and the node ``fleet.b``, each on its own server."""
-    return servers.join("b")

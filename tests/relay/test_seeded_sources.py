@@ -10,8 +10,8 @@ from unittest.mock import patch
 import psycopg
 import pytest
 
-from support.fleet import new_server
 from support.relay import Relaying
+from support.servers import new_server
 from support.source_judge import ALERT_SECONDS, MINUTE, SourceJudge
 from support.source_world import TENANTS, TICK_SECONDS, SourceWorld, SteppedThread
 from support.switchover import set_read_only

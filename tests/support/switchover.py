@@ -14,8 +14,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.local.postgres import POSTGRES_DATA_FOLDER, choose_server_os_user
 from fencepost.local.postgres_watch import run_as_os_user
-from support.fleet import new_server
 from support.postgres import data_folder, halt, postmaster, promote
+from support.servers import new_server
 from support.waiting import eventually
 
 _END_WRITERS = """

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from fencepost.local.postgres import EmbeddedServer
-from support.fleet import CONFIGURATION
 from support.host_app import Guest, as_login, run, tool
 from support.receiver import Receiver
+from support.servers import CONFIGURATION
 
 
 @pytest.fixture

@@ -17,12 +17,6 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 
 import psycopg
-
-from fencepost.encryption.keyring import Keyring
-from support.fleet import Servers, make_template
-from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER, RandomFaults
-from support.relay import Application
-from support.switchover import ServerPair
 from system.soak.fleet import (
     CONFIGURATION,
     MIN_SECONDS,
@@ -32,6 +26,12 @@ from system.soak.fleet import (
     judge_arrivals,
     read_nodes,
 )
+
+from fencepost.encryption.keyring import Keyring
+from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER, RandomFaults
+from support.relay import Application
+from support.servers import Servers, make_template
+from support.switchover import ServerPair
 from system.soak.single import Account, flaky_receiver, main, wait_until_done
 
 KEEP_SECONDS = {"billing": 0, "shipping": 5}

@@ -1,4 +1,4 @@
-"""Fleets of real servers. Each starts from a copy of one migrated data folder."""
+"""Further PostgreSQL servers. Each starts from a copy of one migrated data folder."""
 
 import os
 import shutil
@@ -12,13 +12,10 @@ import psycopg
 
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
-from fencepost.store import fleet
-from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
 from support import leftovers
 from support.postgres import halt, postmaster
 from support.records import Records
-from support.waiting import LIMIT, eventually
 
 CONFIGURATION = {
     "wal_level": "logical",
@@ -42,7 +39,7 @@ def make_template(home):
     return home / POSTGRES_DATA_FOLDER
 
 
-class Node:
+class Server:
     """One server. ``url`` is Fencepost's login, and ``records`` writes as the superuser."""
 
     def __init__(self, name, server, keyrings):
@@ -72,12 +69,6 @@ class Node:
                 "SELECT webhook_publish(%s, %s::bytea, tenant => %s, idempotency_key => %s)",
                 (event_type, payload.encode(), tenant, key),
             ).fetchone()[0]
-
-    def stop_copying(self):
-        self.rows(f"ALTER SUBSCRIPTION {self.value('SELECT subname FROM pg_subscription')} DISABLE")
-
-    def resume_copying(self):
-        self.rows(f"ALTER SUBSCRIPTION {self.value('SELECT subname FROM pg_subscription')} ENABLE")
 
     @contextmanager
     def frozen(self):
@@ -111,7 +102,7 @@ class Node:
 
 
 class Servers:
-    """Servers by name, as in ``servers.b``. The owner is ``a``.
+    """Servers by name, as in ``servers.b``.
 
     Their data is deleted at the end, unless it is in a folder to ``keep_in``.
     """
@@ -124,70 +115,33 @@ class Servers:
             tempfile.mkdtemp(prefix="fencepost-test-", dir=template.parents[2])
         )
         self._folder.chmod(0o711)
-        self.nodes = {}
-        self.joined = []
+        self.started = {}
 
     def __getattr__(self, name):
         try:
-            return self.__dict__["nodes"][name]
+            return self.__dict__["started"][name]
         except KeyError:
             raise AttributeError(name) from None
 
     def __iter__(self):
-        return iter(self.nodes.values())
+        return iter(self.started.values())
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
-        for node in reversed(self.nodes.values()):
-            node.close()
-            node.server.stop()
+        for each in reversed(self.started.values()):
+            each.close()
+            each.server.stop()
         if not self._is_kept:
             shutil.rmtree(self._folder)
 
     def start(self, name, **configuration):
-        """Start a migrated server that is not in the fleet yet."""
+        """Start a migrated server."""
         home = self._folder / name
         home.mkdir(mode=0o711)
         subprocess.run(["cp", "-a", self._template, home / POSTGRES_DATA_FOLDER], check=True)
         chosen = CONFIGURATION | configuration
         server = new_server(home, {key: value for key, value in chosen.items() if value})
-        self.nodes[name] = Node(name, server, self._keyrings)
-        return self.nodes[name]
-
-    def join(self, *names):
-        """Join nodes to ``a``, starting them as needed."""
-        for name in ("a", *names):
-            if name not in self.nodes:
-                self.start(name)
-        owner = self.a.superuser_url
-        for name in names:
-            new = membership.JoiningNode(name, self.nodes[name].superuser_url, owner, owner, "a")
-            membership.join_fleet(new, in_schema="public", actor="test")
-            self.joined.append(name)
-        return self
-
-    def catch_up(self, *names):
-        """Wait until these nodes, or all, have what was committed on the owner."""
-        mark = fleet.write_replication_mark(self.a.records.conn)
-        for name in names or self.joined:
-            assert fleet.wait_for_replication(self.nodes[name].records.conn, mark, seconds=LIMIT)
-
-    @contextmanager
-    def stalled(self, name="b"):
-        """Keep changes from reaching a node, and let it catch up afterwards."""
-        self.nodes[name].stop_copying()
-        slot = self.nodes[name].value("SELECT subslotname FROM pg_subscription")
-        is_active = "SELECT active FROM pg_replication_slots WHERE slot_name = %s"
-        eventually(lambda: not self.a.value(is_active, slot))
-        try:
-            yield
-        finally:
-            self.nodes[name].resume_copying()
-            self.catch_up(name)
-
-    def tenant(self, tenant, node):
-        """Create a tenant on a node."""
-        self.a.rows("INSERT INTO webhook_tenants (id, node) VALUES (%s, %s)", tenant, node)
-        self.catch_up()
+        self.started[name] = Server(name, server, self._keyrings)
+        return self.started[name]
