@@ -292,15 +292,15 @@ class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn ha
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
+        from fencepost.dashboard.db.budget import run_spare_connection_reaper
+
         app = create_app(self._startup.unpickle_settings(), streams=MAX_STREAMS_PER_PROCESS)
         memory.tune_malloc_and_gc()
-        pools = app.extensions["fencepost_pools"]
+        with app.app_context():
+            engine = app.extensions["sqlalchemy"].engine
         threading.Thread(
-            target=pools.run_spare_connection_reaper, name="pools", daemon=True
+            target=run_spare_connection_reaper, args=(engine,), name="pools", daemon=True
         ).start()
-        # Read the fleet's node list now, in case the node at FENCEPOST_DATABASE_URL is down by the
-        # first request.
-        threading.Thread(target=pools.fleet, daemon=True).start()
         # Fetch keys from AWS KMS now, so that the first request does not wait for them.
         threading.Thread(target=try_load_encryption_keys, args=(app,), daemon=True).start()
         return app
@@ -337,7 +337,6 @@ def close_database_pools(_server: object, worker: ThreadWorker) -> None:
     app: Flask | None = getattr(worker, "wsgi", None)
     if app is not None:
         app.extensions["fencepost"].hub.stop_and_wait()
-        app.extensions["fencepost_pools"].dispose()
         with app.app_context():
             app.extensions["sqlalchemy"].engine.dispose()
 

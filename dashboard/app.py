@@ -1,26 +1,22 @@
 """Assembles the Flask application."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from flask import Flask, g, request
+from flask import Flask, g
 
 from fencepost.dashboard import auth, security, views
 from fencepost.dashboard.api import openapi
 from fencepost.dashboard.api.routes import blueprint as api
-from fencepost.dashboard.db import database, fleet
+from fencepost.dashboard.db import database
 from fencepost.dashboard.db.database import ReplicaReadRouter
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import FleetConnectionPools
-from fencepost.dashboard.live import FleetPoller, StreamHub
+from fencepost.dashboard.live import DatabaseChangePoller, StreamHub
 from fencepost.dashboard.runtime import CallCoalescer, ProcessServices, RecentResult
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.ui import branding, errors, layout, window
 from fencepost.dashboard.ui.indentation import WhitespaceCollapsingExtension
-from fencepost.encryption.kms import KeyPurpose, StoredWrappedKey
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
@@ -32,37 +28,6 @@ _MAX_COALESCE_DELAY_SECONDS: Final = 0.25
 
 Pages refresh about once a second, so any number of viewers cost the database no more than four do.
 """
-
-
-class DashboardApp(Flask):
-    """A Flask app that retries a GET or HEAD on another fleet node if the request's node fails."""
-
-    def dispatch_request(self, *args: Any) -> Any:  # noqa: ANN401 - Flask's signature
-        """Run the view."""
-        view = partial(super().dispatch_request, *args)
-        if request.blueprint in {None, "assets"} or request.endpoint == "health.healthz":
-            return view()  # static files and the liveness probe need no database
-        return fleet.run_with_failover(view, may_repeat=request.method in {"GET", "HEAD"})
-
-
-@dataclass(frozen=True, slots=True)
-class FailoverWrappedKeyStore:
-    """Stores KMS-wrapped keys on the fleet's owner, or on another node while the owner is down."""
-
-    settings: Settings
-    pools: FleetConnectionPools
-
-    def read(self, purpose: KeyPurpose) -> Sequence[StoredWrappedKey]:
-        """Return the keys for a purpose, newest first."""
-        return self._reachable_key_store().read(purpose)
-
-    def add(self, purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
-        """Add a key. Return False if another process first added a key with the same number."""
-        return self._reachable_key_store().add(purpose, key)
-
-    def _reachable_key_store(self) -> DatabaseKeyStore:
-        settings = replace(self.settings, database_url=self.pools.first_reachable_node_url())
-        return DatabaseKeyStore(settings, "dashboard")
 
 
 def _coalescing_delay_seconds(hub: StreamHub) -> float:
@@ -81,9 +46,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     ``settings`` must include a database URL and the event, endpoint and cookie keys. ``streams``
     limits the live streams in this process, each of which holds a thread.
     """
-    app = DashboardApp(
-        __name__, static_folder=None, template_folder=str(resource_path("templates"))
-    )
+    app = Flask(__name__, static_folder=None, template_folder=str(resource_path("templates")))
     app.config.update(
         SECRET_KEY=settings.cookie_signing_key(),
         MAX_CONTENT_LENGTH=MAX_FORM_BYTES,
@@ -101,10 +64,9 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         security.trust_proxies(app, settings.proxy_hops)
     security.install_trusted_host_check(app, settings.trusted_hosts)
     database.init_app(app, settings)
-    pools: FleetConnectionPools = app.extensions["fencepost_pools"]
     with app.app_context():
-        hub = StreamHub(FleetPoller(db.engine, pools), limit=streams)
-    key_store = FailoverWrappedKeyStore(settings, pools)
+        hub = StreamHub(DatabaseChangePoller(db.engine), limit=streams)
+    key_store = DatabaseKeyStore(settings, "dashboard")
     app.extensions["fencepost"] = ProcessServices(
         settings=settings,
         keyring=settings.keyring(key_store),
@@ -117,8 +79,6 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     )
     layout.register_asset_routes(app, branding.branded_static_files(settings))
     security.install_security_headers(app)
-    app.after_request(partial(fleet.add_node_warning_headers, settings.conventions))
-    app.teardown_request(fleet.release_node_pool_slot)
     errors.init_app(app)
     admission.init_app(app)
     auth.init_app(app)

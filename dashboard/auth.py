@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from functools import partial
 from typing import Any, Final, Literal, cast
 from uuid import UUID
 
@@ -20,7 +19,6 @@ from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.dashboard.access.cookies import current_page_path, read_session_cookie
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import bind_request_to_tenant, current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import is_portal_request, is_public_docs_request, request_id
@@ -47,7 +45,7 @@ _PUBLIC_HOST_ROUTES: Final = frozenset(
 _PORTAL_ONLY_MARKER: Final = "only"
 _HEX_TENANT_ID_PATTERN: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _SYSTEM_WIDE_ROUTES_PATTERN: Final = re.compile(
-    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|holds|metrics|password|end-sessions|mail|practice)\b"
+    r"(/api/v1|/_f|/settings)?/(users|keys|workers|sources|holds|metrics|password|end-sessions|mail|practice)\b"
 )
 _ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}
@@ -227,25 +225,22 @@ def authorize_request() -> None:
     required_role = role_required_by_view(current_app.view_functions[request.endpoint])
     if required_role == NO_LOGIN_REQUIRED:
         return
-    # Each step of authorization fails over to another node separately, because the earlier steps
-    # cannot be run again once the request is bound to a tenant.
-    actor = fleet.run_with_failover(authenticate_request)
+    actor = authenticate_request()
     if actor is None:
         admission.cache_tenant_and_take_quota(None)
         if is_public_docs_request():
             return
         raise Unauthorized
-    fleet.run_with_failover(partial(fleet.refuse_if_actor_access_stale, actor.id, actor.tenant))
     _take_quota_and_bind_tenant(actor)
     path_tenant = (request.view_args or {}).get("tenant")
     denial = _denial_reason(actor, required_role, path_tenant)
     if denial is not None:
         if request.method not in _READ_ONLY_HTTP_METHODS:
-            fleet.run_with_failover(partial(_audit_denied_request, actor, denial))
+            _audit_denied_request(actor, denial)
         raise Forbidden(denial)
     g.actor = actor
     if not _is_api_request():
-        g.now = fleet.run_with_failover(_read_database_clock)
+        g.now = _read_database_clock()
     if path_tenant is not None:
         check_tenant_id(path_tenant)
 
@@ -257,7 +252,7 @@ def _take_quota_and_bind_tenant(actor: Actor) -> None:
         admission.cache_tenant_and_take_quota(actor.tenant, may_publish=may_publish)
     keys.prefetch_kms_keys()
     if actor.tenant is not None:
-        fleet.run_with_failover(partial(bind_request_to_tenant, actor.tenant))
+        bind_request_to_tenant(actor.tenant)
 
 
 def _read_database_clock() -> datetime:
@@ -303,9 +298,8 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     action = audit_action_name(request.method, str(request.url_rule), request.view_args or {})
     if action in _ACTIONS_GRANTING_USER_ACCESS and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
-    # A portal link needs a token with all the scopes that the link grants. Tokens from version 0.3
-    # or older, which have no created_by, are exempt so that an upgrade does not break them.
-    if action == "tenant.portal_link" and token.scopes and token.created_by:
+    # A portal link needs a token with all the scopes that the link grants.
+    if action == "tenant.portal_link" and token.scopes:
         missing = ", ".join(
             each for each in customers.PORTAL_LINK_SCOPES if each not in token.scopes
         )

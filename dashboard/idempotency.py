@@ -12,18 +12,19 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+import psycopg
 from flask import Response, g, request
 from psycopg import Connection
+from sqlalchemy.exc import SQLAlchemyError
 
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import DATABASE_ERRORS, current_node
 from fencepost.dashboard.runtime import process_services
 from fencepost.errors import (
     ConflictError,
+    FencepostError,
     IdempotencyConflictError,
     InvalidInputError,
     KeyUnavailableError,
@@ -32,7 +33,6 @@ from fencepost.errors import (
 )
 from fencepost.events import check_idempotency_key
 from fencepost.store.access import idempotency
-from fencepost.store.fleet import Node
 
 log = logging.getLogger(__name__)
 
@@ -67,11 +67,6 @@ _RESPONSE_POLL_SECONDS: Final = 0.05
 _PRESUME_RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
 
 
-class _ClaimedKey(NamedTuple):
-    key: idempotency.Key
-    node: Node | None
-
-
 class KeyAlreadyUsedError(Exception):
     """Aborts a call whose idempotency key was used; ``load_stored_response`` builds the reply."""
 
@@ -91,30 +86,18 @@ def read_idempotency_key() -> str | None:
     return key
 
 
-def _read_key_or_fail_if_required() -> str | None:
-    key = read_idempotency_key()
-    idempotent_param = request.args.get("idempotent")
-    if idempotent_param not in {None, "true"}:
-        raise InvalidInputError("idempotent", "idempotent must be true, or be left out.")
-    if idempotent_param and key is None:
-        raise InvalidInputError(
-            KEY_HEADER_NAME, f"With idempotent=true, send the header {KEY_HEADER_NAME}."
-        )
-    return key
-
-
 def claim_request_key(conn: Connection[Any]) -> None:
     """Claim the request's idempotency key, if it has one, in the current transaction.
 
     If the key was already used, raise KeyAlreadyUsedError, or for a form ConflictError.
     """
-    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_or_fail_if_required()):
+    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := read_idempotency_key()):
         # Prefix a customer's idempotency keys, so that they cannot collide with the keys that the
         # application's backend uses for the same tenant.
         if g.actor.is_customer:
             text = f"customer {text}"
         key = idempotency.Key(g.actor.tenant, text)
-        request.environ[_CLAIMED_KEY_ENVIRON_KEY] = _ClaimedKey(key, current_node())
+        request.environ[_CLAIMED_KEY_ENVIRON_KEY] = key
         if not idempotency.claim_key(conn, key):
             raise KeyAlreadyUsedError
     elif request.blueprint != "api" and "once" in request.form:
@@ -127,8 +110,8 @@ def claim_request_key(conn: Connection[Any]) -> None:
 
 def store_response(response: Response) -> Response:
     """Store the response of a call that claimed a key and succeeded."""
-    claimed: _ClaimedKey | None = request.environ.pop(_CLAIMED_KEY_ENVIRON_KEY, None)
-    if claimed is None or response.status_code not in range(200, 300):
+    key: idempotency.Key | None = request.environ.pop(_CLAIMED_KEY_ENVIRON_KEY, None)
+    if key is None or response.status_code not in range(200, 300):
         return response
     stored = {
         "request": _request_fingerprint(),
@@ -137,12 +120,12 @@ def store_response(response: Response) -> Response:
         "body": response.get_data(as_text=True),
     }
     try:
-        with fleet.using_node(claimed.node), request_transaction() as conn:
+        with request_transaction() as conn:
             idempotency.save_response(
-                conn, process_services().endpoint_keyring, claimed.key, json.dumps(stored).encode()
+                conn, process_services().endpoint_keyring, key, json.dumps(stored).encode()
             )
     # If storing fails, the caller still gets this response, but a retry cannot get it again.
-    except DATABASE_ERRORS as error:
+    except (FencepostError, psycopg.Error, SQLAlchemyError) as error:
         log.warning("api.answer_not_kept error=%r", " ".join(str(error).split()))
     return response
 
@@ -159,13 +142,13 @@ def load_stored_response() -> Response:
     return response
 
 
-def _wait_for_stored_response(claimed: _ClaimedKey) -> bytes:
+def _wait_for_stored_response(key: idempotency.Key) -> bytes:
     until = time.monotonic() + _FIRST_RESPONSE_TIMEOUT_SECONDS
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
-            with fleet.using_node(claimed.node), request_transaction() as conn:
+            with request_transaction() as conn:
                 stored, age = idempotency.read_saved_response(
-                    conn, process_services().endpoint_keyring, claimed.key
+                    conn, process_services().endpoint_keyring, key
                 )
             if stored is not None:
                 return stored

@@ -1,17 +1,15 @@
 """Live updates: one thread per process polls for changes and wakes the affected streams.
 
 A stream that reconnects resumes from its "mark", a position in the trail. Without a mark it begins
-with the signal ``resync``: a fleet has no common position, and tenants are not sent the position.
+with the signal ``resync``. Tenants are not sent the position.
 """
 
 import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future, wait
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -21,11 +19,7 @@ from sqlalchemy.engine import Connection
 
 from fencepost.dashboard.db.database import translating_db_errors, unwrap_psycopg_connection
 from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
-from fencepost.dashboard.db.pools import DatabaseOutageError, FleetConnectionPools
 from fencepost.errors import FencepostError
-from fencepost.store.deadlines import run_in_thread
-from fencepost.store.each_node import merge_node_mappings
-from fencepost.store.fleet import Node
 from fencepost.store.history import changes
 from fencepost.store.history.changes import TrailPollResult
 
@@ -33,11 +27,8 @@ log = logging.getLogger(__name__)
 
 _POLL_FAILURE_BACKOFF_SECONDS: Final = 5.0
 _QUIET_EXTRA_INTERVALS: Final = 1.5  # after a poll that found nothing, the next is so much later
-_FLEET_RECHECK_SECONDS: Final = 30.0  # an open page's own requests usually check sooner
 TICK_SIGNAL: Final = "tick"
 """Something may have changed that is not in the trail."""
-# A poll of the fleet waits this long for each node. A later poll collects a slower node's result.
-_NODE_POLL_TIMEOUT_SECONDS: Final = 0.2
 DELIVERY_TOPIC_PREFIX: Final = "delivery:"
 REPLAY_TOPIC_PREFIX: Final = "replay:"
 _FENCED_WRITES_SUBQUERY: Final = (
@@ -104,27 +95,13 @@ class TrailChangeSummary:
         died, left = self.tenants.get(tenant, (0, 0))
         return TrailChangeSummary(tenant in self.tenants, died, died > 0 or left > 0)
 
-    @classmethod
-    def merge(cls, parts: Sequence[TrailChangeSummary]) -> TrailChangeSummary:
-        """Combine the summaries of several nodes."""
-        return cls(
-            any(part.moved for part in parts),
-            sum(part.died for part in parts),
-            any(part.queue_changed for part in parts),
-            merge_node_mappings(
-                lambda same: [sum(counts) for counts in zip(*same, strict=True)],
-                (part.tenants for part in parts),
-            ),
-            any(part.is_full for part in parts),
-        )
-
 
 @dataclass(frozen=True, slots=True)
 class PollResult:
     """The result of one poll."""
 
-    now: datetime | None  # by the database's clock; None if no node responded in time
-    mark: int | None  # the transaction id that a stream would resume from; None in a fleet
+    now: datetime  # by the database's clock
+    mark: int  # the transaction id that a stream would resume from
     # The changes since the previous poll.
     trail: TrailChangeSummary = field(default_factory=TrailChangeSummary)
     # The changes that reconnecting streams missed; None if not requested, or if there are too many.
@@ -132,7 +109,6 @@ class PollResult:
     watched: Mapping[UUID, Mapping[str, Any]] = field(default_factory=dict)
     changed: frozenset[UUID] = frozenset()
     over: frozenset[bytes] = frozenset()  # hashes of the sessions and tokens that have ended
-    has_gap: bool = False  # a node went down or came back, so every page must reload its data
     # The tenants whose figures, incidents or settings may have changed. None stands for all.
     ticked: frozenset[str | None] = frozenset()
 
@@ -150,7 +126,7 @@ class StreamHub:
     """Polls while any stream is open: every ``interval`` seconds, or less often in quiet times."""
 
     def __init__(
-        self, source: DatabaseChangePoller | FleetPoller, *, limit: int = 40, interval: float = 0.5
+        self, source: DatabaseChangePoller, *, limit: int = 40, interval: float = 0.5
     ) -> None:
         self._poller = source
         self._limit = limit
@@ -273,8 +249,7 @@ class StreamHub:
                     viewer.is_new = True
                     viewer.mark = None
             return _POLL_FAILURE_BACKOFF_SECONDS
-        if poll.now is not None:
-            self._clock = (poll.now, time.monotonic())
+        self._clock = (poll.now, time.monotonic())
         with self._changed:
             for viewer in viewers:
                 viewer.pending.update(signals_for_stream(poll, viewer))
@@ -341,113 +316,6 @@ class DatabaseChangePoller:
         if last and last.news != poll.news:
             ticked.add(None)
         return frozenset(ticked)
-
-
-class _NodeChangePoller:
-    """Polls one node in a thread, one poll at a time."""
-
-    def __init__(self, node: Node, pools: FleetConnectionPools) -> None:
-        self._node = node
-        self._pools = pools
-        self._poller = DatabaseChangePoller(pools.engine_for_node(node))
-        self._poll: Future[PollResult] | None = None
-        self.rests_until = 0.0
-        self.has_baseline = False
-
-    def start_poll(self, query: PollTargets) -> Future[PollResult] | None:
-        """Start a poll, unless the previous poll's result has not been collected yet."""
-        if self._poll is not None:
-            return None
-        poll = partial(self._poller.poll_changes, query)
-        self._poll = run_in_thread(poll, name=f"live {self._node.name}")
-        return self._poll
-
-    def pop_finished_poll_result(self) -> PollResult | None:
-        """Return the started poll's result, or None if it is still running or has failed."""
-        if self._poll is None or not self._poll.done():
-            return None
-        poll = self._poll
-        self._poll = None
-        error = poll.exception()
-        self.has_baseline = error is None
-        if error is None:
-            return poll.result()
-        self._poller.forget_previous_poll()
-        if isinstance(error, DatabaseOutageError):
-            self._pools.mark_node_unreachable(self._node, error)
-        else:
-            log.warning(
-                "live.look_failed node=%s reason=%s", self._node.name, error, exc_info=error
-            )
-            self.rests_until = time.monotonic() + _POLL_FAILURE_BACKOFF_SECONDS
-        return None
-
-
-class FleetPoller:
-    """Polls all nodes of a fleet concurrently, or the single database if there is no fleet."""
-
-    def __init__(self, entry: Engine, pools: FleetConnectionPools) -> None:
-        self._single_database_poller = DatabaseChangePoller(entry)
-        self._pools = pools
-        self._node_pollers: dict[Node, _NodeChangePoller] = {}
-
-    def forget_previous_poll(self) -> None:
-        """Forget each node's previous poll, so that the next poll starts afresh."""
-        self._single_database_poller.forget_previous_poll()
-        self._node_pollers = {}
-
-    @property
-    def last_poll_ok_by_node(self) -> dict[str, bool]:
-        """For each reachable node's name, whether its last poll succeeded."""
-        return {node.name: one.has_baseline for node, one in self._node_pollers.items()}
-
-    def poll_changes(self, query: PollTargets) -> PollResult:
-        """Return the changes that nodes have reported since the last poll."""
-        before = self.last_poll_ok_by_node
-        fleet = self._pools.fleet(recheck_seconds=_FLEET_RECHECK_SECONDS)
-        self._node_pollers = {
-            node: self._node_pollers.get(node) or _NodeChangePoller(node, self._pools)
-            for node in fleet
-            if not self._pools.is_node_unreachable(node)
-        }
-        if not fleet:
-            return replace(self._single_database_poller.poll_changes(query), has_gap=bool(before))
-        fresh = self._poll_nodes(replace(query, since=None))
-        polls = [
-            poll
-            for follower in self._node_pollers.values()
-            if (poll := follower.pop_finished_poll_result())
-        ]
-        return PollResult(
-            now=fresh[0].now if fresh else None,
-            mark=None,
-            trail=TrailChangeSummary.merge([poll.trail for poll in polls]),
-            watched=merge_node_mappings(_merge_rows_across_nodes, (poll.watched for poll in polls)),
-            changed=frozenset(id_ for poll in polls for id_ in poll.changed),
-            over=frozenset(session for poll in polls for session in poll.over),
-            has_gap=self.last_poll_ok_by_node != before,
-            ticked=frozenset(tenant for poll in polls for tenant in poll.ticked),
-        )
-
-    def _poll_nodes(self, query: PollTargets) -> list[PollResult]:
-        """Start a poll on each node that is due, and return those that succeed in time."""
-        futures: list[Future[PollResult]] = []
-        for poller in self._node_pollers.values():
-            if poller.rests_until < time.monotonic():
-                if future := poller.start_poll(query):
-                    futures.append(future)
-                # Only the first node that is polled checks which login sessions have ended.
-                query = replace(query, sessions=frozenset())
-        wait(futures, timeout=_NODE_POLL_TIMEOUT_SECONDS)
-        return [one.result() for one in futures if one.done() and not one.exception()]
-
-
-def _merge_rows_across_nodes(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Sum a replay's counts over nodes, or pick the newer row of a delivery found on two nodes."""
-    if "seq" in rows[0]:
-        return max(rows, key=lambda data: data["seq"])
-    sums = {name: sum(data[name] for data in rows) for name in ("requeued", "total")}
-    return {**max(rows, key=lambda data: data["total"] - data["requeued"]), **sums}
 
 
 def _read_watched_deliveries(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
@@ -536,7 +404,7 @@ def signals_for_stream(poll: PollResult, viewer: SseSubscriber) -> dict[str, Map
     if trail is None or (viewer.is_new and viewer.mark is None):
         return {"resync": {}}
     trail = trail.for_tenant(viewer.tenant)
-    events: dict[str, Mapping[str, Any]] = {"resync": {}} if poll.has_gap else {}
+    events: dict[str, Mapping[str, Any]] = {}
     if trail.moved and "overview" in viewer.topics:
         events["overview"] = {}
     if viewer.tenant in poll.ticked:

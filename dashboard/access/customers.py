@@ -36,7 +36,7 @@ PORTAL_ROUTE_BY_API_ROUTE: Final[Mapping[str, str]] = {
     "api.list_replays": "replays.index",
     "api.read_replay": "replays.show",
     "api.draft_replay": "replays.new",
-    "api.draft_backfill": "replays.backfill",
+    "api.draft_backfill": "replays.new",
     "api.redraft_replay": "replays.redraft",
     "api.start_replay": "replays.start",
     "api.pause_replay": "replays.pause_resume_or_cancel",

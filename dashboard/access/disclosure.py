@@ -11,8 +11,7 @@ from typing import Final
 
 from flask import has_app_context
 
-from fencepost.dashboard.db.database import may_see_node_names
-from fencepost.dashboard.db.pools import DatabaseOutageError
+from fencepost.dashboard.db.database import DATABASE_DOWN_MESSAGE, is_operator_request
 from fencepost.dashboard.runtime import process_services
 from fencepost.errors import (
     DatabaseUnavailableError,
@@ -26,10 +25,8 @@ log = logging.getLogger(__name__)
 UNTRUSTED_HOST_MESSAGE: Final = (
     "This server does not answer to that host name. It is not among its trusted hosts."
 )
-_DATABASE_DOWN_MESSAGE: Final = "The database cannot be reached right now."
 _GENERIC_MESSAGE_BY_ERROR: Final[dict[type[Exception], str]] = {
-    DatabaseUnavailableError: _DATABASE_DOWN_MESSAGE,
-    DatabaseOutageError: _DATABASE_DOWN_MESSAGE,
+    DatabaseUnavailableError: DATABASE_DOWN_MESSAGE,
     SchemaError: "The database's schema does not fit this version.",
     KeyUnavailableError: "An encryption key is missing right now.",
     SettingsError: "The server is not set up correctly. Its log says why.",
@@ -40,7 +37,7 @@ _GENERIC_MESSAGE_BY_ERROR: Final[dict[type[Exception], str]] = {
 def disclosable_error_message(error: Exception) -> str:
     """Return the error message that the current caller is allowed to see."""
     generic_message = _GENERIC_MESSAGE_BY_ERROR.get(type(error))
-    if generic_message is None or may_see_node_names():
+    if generic_message is None or is_operator_request():
         return str(error)
     _log_once_a_minute(str(error), int(time.monotonic() / 60))
     has_own_name = (

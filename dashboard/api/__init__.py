@@ -11,7 +11,6 @@ from fencepost.dashboard.api import (  # noqa: F401  # importing a module regist
     listen,
     mail,
     monitoring,
-    nodes,
     sources,
     subscriptions,
     tenants,

@@ -94,7 +94,7 @@ def draft_backfill(
 @requires_role("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
     """Get a replay, its progress and its largest subscriptions."""
-    replay = ops.bulk.get_merged_action(ctx, Replay, parse_path_id(replay_id, "replay"))
+    replay = ops.bulk.get_action(ctx, Replay, parse_path_id(replay_id, "replay"))
     return convert.detailed_replay_json(replay, ops.bulk.list_replay_parts(ctx, replay))
 
 
@@ -168,7 +168,7 @@ def list_discards() -> ListResponse[shapes.Discard]:
 
 @blueprint.post("/discards")
 @requires_role("operator")
-@accepts_json_body(shapes.Draft)
+@accepts_json_body(shapes.DiscardDraft)
 def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
@@ -183,14 +183,12 @@ def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
 @requires_role("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
-    return _discard_json(
-        ops.bulk.get_merged_action(ctx, Discard, parse_path_id(discard_id, "discard"))
-    )
+    return _discard_json(ops.bulk.get_action(ctx, Discard, parse_path_id(discard_id, "discard")))
 
 
 @blueprint.post("/discards/<discard_id>/start")
 @requires_role("operator")
-@accepts_json_body(shapes.Start)
+@accepts_json_body(shapes.DiscardStart)
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Start a drafted discard. Starting it again has no effect."""
     id_ = parse_path_id(discard_id, "discard")

@@ -19,11 +19,7 @@ from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, request_transaction
 from fencepost.dashboard.ui.exchange import build_http_exchange
-from fencepost.dashboard.ui.names import (
-    parse_attempt_number,
-    parse_delivery_and_switch_node,
-    parse_path_id,
-)
+from fencepost.dashboard.ui.names import parse_attempt_number, parse_path_id
 from fencepost.dashboard.ui.revealing import read_response_if_permitted
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
@@ -68,7 +64,7 @@ def list_deliveries() -> ListResponse[shapes.Delivery]:
 @requires_role("viewer")
 def read_delivery(delivery_id: str) -> shapes.Delivery:
     """Get a delivery."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     with request_transaction() as conn:
         delivery = deliveries.get_delivery(conn, id_)
     return convert.delivery_json(delivery)
@@ -78,7 +74,7 @@ def read_delivery(delivery_id: str) -> shapes.Delivery:
 @requires_role("viewer")
 def read_timeline(delivery_id: str) -> shapes.Timeline:
     """Get a delivery's history and an explanation of its state."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     with request_transaction() as conn:
         detailed = timelines.read_detailed_delivery(conn, id_)
     return convert.timeline_json(detailed.timeline, detailed.explanation)
@@ -110,7 +106,7 @@ def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 @requires_role("viewer")
 def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     """Get an attempt's request, its trail rows and, for operators, the stored response."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     attempt = parse_attempt_number(number)
     response = None
     fault = None
@@ -149,9 +145,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
 def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
     """Get the original payload. Access is first recorded in the audit log."""
     del body
-    revealed = ops.payloads.reveal_delivery_payload(
-        ctx, parse_delivery_and_switch_node(delivery_id)
-    )
+    revealed = ops.payloads.reveal_delivery_payload(ctx, parse_path_id(delivery_id, "delivery"))
     return {
         "event_id": str(revealed.event.id),
         "event_type": revealed.event.event_type,
@@ -165,18 +159,18 @@ def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
 @blueprint.post("/deliveries/<delivery_id>/body/reveal")
 @requires_role("operator")
 @accepts_json_body()
-def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes.Body:
+def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes.TransformedBody:
     """Get the body that a transformation made. Access is first recorded in the audit log.
 
     It is not found before the first attempt, without a transformation, or after an erasure.
     """
     del body
     return convert.transformed_body_json(
-        ops.payloads.reveal_transformed_body(ctx, parse_delivery_and_switch_node(delivery_id))
+        ops.payloads.reveal_transformed_body(ctx, parse_path_id(delivery_id, "delivery"))
     )
 
 
-def _receiver_response_json(response: timelines.StoredResponse) -> shapes.Answer:
+def _receiver_response_json(response: timelines.StoredResponse) -> shapes.StoredResponse:
     return {
         "status": response.status,
         "headers": list(response.headers),
@@ -200,9 +194,7 @@ def group_dead_letters() -> shapes.DeadGroups:
 @blueprint.get("/search")
 @requires_role("viewer")
 @accepts_query_parameters(shapes.SearchQuery)
-def search() -> shapes.FoundThings:
+def search() -> shapes.SearchResults:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
-    hits = ops.deliveries.search_all_nodes(
-        ctx, request.args["q"], tenant=request.args.get("tenant")
-    ).hits
-    return {"data": [convert.json_from_attributes(shapes.Found, hit) for hit in hits]}
+    hits = ops.deliveries.search(ctx, request.args["q"], tenant=request.args.get("tenant")).hits
+    return {"data": [convert.json_from_attributes(shapes.SearchResult, hit) for hit in hits]}

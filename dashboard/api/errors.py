@@ -3,7 +3,7 @@
 import json
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from dataclasses import field as dataclass_field
 from http import HTTPStatus
@@ -26,11 +26,8 @@ from fencepost.dashboard.db.database import (
 )
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import request_id
-from fencepost.errors import NodeUnreachableError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
 from fencepost.ndjson import InvalidLineError, LineTooLongError, TooManyLinesError
-from fencepost.operations.fleet.publishing import TenantMovingError
-from fencepost.text import reason_phrase
 
 _log = logging.getLogger("fencepost.api")
 
@@ -73,7 +70,7 @@ _DEFAULT_DETAIL_BY_STATUS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """An error response. ``shapes.Fault`` describes the fields."""
+    """An error response. ``shapes.Problem`` describes the fields."""
 
     status: int
     code: str
@@ -81,7 +78,6 @@ class Problem:
     field: str | None = None
     line: int | None = None
     headers: Mapping[str, str] = dataclass_field(default_factory=lambda: MappingProxyType({}))
-    lines: Sequence[int] = ()
 
 
 class ProblemError(Exception):
@@ -108,7 +104,7 @@ def problem_response(problem: Problem) -> Response:
     """Build the response for a problem."""
     document: dict[str, object] = {
         "type": "about:blank",  # with this type, RFC 9457 wants the reason phrase as the title
-        "title": reason_phrase(problem.status),
+        "title": HTTPStatus(problem.status).phrase,
         "status": problem.status,
         "code": problem.code,
         "detail": to_printable_line(problem.detail, _MAX_PROBLEM_DETAIL_CHARS),
@@ -118,8 +114,6 @@ def problem_response(problem: Problem) -> Response:
         document["field"] = to_printable_line(problem.field, _MAX_FIELD_NAME_CHARS)
     if problem.line is not None:
         document["line"] = problem.line
-    if problem.lines:
-        document["lines"] = problem.lines
     # json.dumps escapes non-ASCII characters, including any quoted from hostile input.
     response = Response(json.dumps(document) + "\n", problem.status, mimetype=PROBLEM_MEDIA_TYPE)
     response.headers.extend(problem.headers)
@@ -149,7 +143,6 @@ _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (errors.IdempotencyConflictError, 409, "idempotency_key_reused"),
     (errors.ConflictError, 409, "conflict"),
     (StatementTimeoutError, 503, "too_slow"),
-    (TenantMovingError, 503, "tenant_moving"),
     (errors.SchemaError, 503, "schema_unknown"),
     (errors.DatabaseUnavailableError, 503, "database_unavailable"),
     (errors.KeyUnavailableError, 503, "key_unavailable"),
@@ -163,32 +156,16 @@ def problem_from_error(error: Exception) -> Problem:
         return error.problem
     if isinstance(error, HTTPException):
         return _problem_from_http_error(error)
-    if isinstance(error, ops.publishing.RefusedLineError | ops.publishing.PartlyPublishedError):
-        return _problem_from_batch_error(error)
-    if isinstance(error, InvalidLineError) and not error.parses:
-        return Problem(400, "invalid_json", str(error), line=error.line)
-    if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
-        return _problem_from_db_error(error)
-    return _problem_from_fencepost_error(error)
-
-
-def _problem_from_batch_error(
-    error: ops.publishing.RefusedLineError | ops.publishing.PartlyPublishedError,
-) -> Problem:
     if isinstance(error, ops.publishing.RefusedLineError):
         problem = problem_from_error(error.error)
         return replace(
             problem, detail=error.message_with_line_number(problem.detail), line=error.line
         )
-    code = "partly_published"
-    detail = error.format_message("The lines listed in `lines`")
-    # Clients retry after a 503, so use that status only if idempotency keys make a retry safe.
-    problem = (
-        _service_unavailable_problem(code, detail)
-        if error.may_repeat
-        else Problem(409, code, detail)
-    )
-    return replace(problem, lines=error.lines)
+    if isinstance(error, InvalidLineError) and not error.parses:
+        return Problem(400, "invalid_json", str(error), line=error.line)
+    if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
+        return _problem_from_db_error(error)
+    return _problem_from_fencepost_error(error)
 
 
 def _problem_from_fencepost_error(error: Exception) -> Problem:
@@ -270,7 +247,7 @@ def response_for_exception(error: Exception) -> Response:
     problem = problem_from_error(explain_missing_migration(error))
     if problem.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         _log.error("api.defect request_id=%s", request_id(), exc_info=error)
-    if problem.code == "database_unavailable" and not isinstance(error, NodeUnreachableError):
+    if problem.code == "database_unavailable":
         # Discard the dead connection: SQLAlchemy misses the failure if psycopg was used directly.
         db.session().invalidate()
     return problem_response(problem)

@@ -4,7 +4,7 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
 
-from flask import g, request
+from flask import request
 
 from fencepost import operations as ops
 from fencepost import shapes
@@ -32,10 +32,7 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
 
     Up to 1,000 types that were published but are not described come last, except for bound tokens.
     """
-    if g.actor.tenant is None:
-        entries = ops.statistics.query_nodes_and_merge(ctx, event_types.list_catalogue_entries)
-    else:
-        entries = event_types.list_catalogue_entries(ctx.conn)
+    entries = event_types.list_catalogue_entries(ctx.conn)
     data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
     return {"data": data, "next": None, "prev": None}
 
@@ -47,14 +44,14 @@ def add_event_type(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedCatal
     """Describe an event type."""
     added = ops.event_types.add_event_type(ctx, body)
     headers = location_header(f"/api/v1/event-types/{quote(added.name, safe='')}")
-    return catalogue_entry_json(ops.event_types.with_fleet_usage(ctx, added)), 201, headers
+    return catalogue_entry_json(added), 201, headers
 
 
 @blueprint.post("/event-types/import")
 @requires_role("admin")
 @accepts_query_parameters(shapes.ImportQuery)
 @documents_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
-def import_event_types() -> shapes.Imported:
+def import_event_types() -> shapes.ImportResult:
     """Add or update all the types in a file of up to 16 MB, or none.
 
     Other types stay. So does a type's `validation`, unless the file or the parameter sets it.
@@ -75,16 +72,14 @@ def import_event_types() -> shapes.Imported:
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
     result = ops.event_types.import_event_types(ctx, contents, dry_run=flag in {"1", "true"})
-    return json_from_attributes(shapes.Imported, result)
+    return json_from_attributes(shapes.ImportResult, result)
 
 
 @blueprint.get("/event-types/<type:event_type>")
 @requires_role("viewer")
 def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
     """Get an event type with its example and schema."""
-    # A token that is bound to a tenant gets the entry without the counts of published events.
-    nodes = ops.statistics.make_node_query_runner(ctx) if g.actor.tenant is None else None
-    return catalogue_entry_json(event_types.get_catalogue_entry(ctx.conn, event_type, nodes))
+    return catalogue_entry_json(event_types.get_catalogue_entry(ctx.conn, event_type))
 
 
 @blueprint.patch("/event-types/<type:event_type>")
@@ -92,8 +87,7 @@ def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
 @accepts_json_body(shapes.EventTypeChange)
 def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
     """Change a described event type. Omitted fields are unchanged."""
-    updated = ops.event_types.update_event_type(ctx, event_type, body)
-    return catalogue_entry_json(ops.event_types.with_fleet_usage(ctx, updated))
+    return catalogue_entry_json(ops.event_types.update_event_type(ctx, event_type, body))
 
 
 @blueprint.delete("/event-types/<type:event_type>")

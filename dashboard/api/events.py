@@ -6,7 +6,6 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from flask import g, request
-from psycopg import Connection
 from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
@@ -32,7 +31,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.event_list import read_event_filter
-from fencepost.dashboard.ui.names import parse_event_and_switch_node, parse_path_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import (
     InvalidInputError,
@@ -84,9 +83,9 @@ def read_event(event_id: str) -> shapes.Event:
 
     ``refs`` is empty if they cannot be decrypted.
     """
-    id_ = parse_event_and_switch_node(event_id)
+    id_ = parse_path_id(event_id, "event")
     with request_transaction() as conn:
-        event = events.get_event(conn, id_)
+        event = ops.deliveries.get_event(ctx, id_)
         rows = deliveries.list_event_deliveries(conn, id_) if event.is_fanned_out else []
         refs = None
         with suppress(KeyUnavailableError, UndecryptableError):
@@ -117,7 +116,7 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     {payloads.JSON_CONTENT_TYPE: Any, "*/*": shapes.Opaque},
     headers={"Idempotency-Key": shapes.IdempotencyKey, **_TRACE_HEADERS},
 )
-def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
+def publish_event(event_type: str) -> AcceptedResponse[shapes.PublishedEvent]:
     """Publish one event. The body is its payload, byte for byte.
 
     ``Content-Type`` defaults to ``application/json``. JSON sent with a form content type, as by
@@ -152,10 +151,6 @@ def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     """Publish up to 1,000 events atomically, one JSON object per line.
 
     The parameters apply to every line. A line that names another tenant or subscription is refused.
-
-    In a fleet, all nodes write their lines before any commits, so a refused line or a node that is
-    away leaves nothing published. If a node fails between the commits, the error has the code
-    ``partly_published``, and ``lines`` lists those that may be missing.
     """
     refuse_delivery_loop()
     if request.mimetype not in NDJSON_MEDIA_TYPES:
@@ -229,7 +224,7 @@ def _validated_content_type() -> str:
     return value
 
 
-def _published_event_json(published: Published) -> shapes.Published:
+def _published_event_json(published: Published) -> shapes.PublishedEvent:
     return {"id": str(published.id), "duplicate": published.duplicate}
 
 
@@ -243,13 +238,9 @@ def refuse_delivery_loop() -> None:
     delivery_id = parse_uuid_or_none(request.headers.get(header, ""))
     if delivery_id is None:
         return
-
-    def has_delivery(conn: Connection[Any]) -> bool:
-        with suppress(NotFoundError):
-            return bool(deliveries.get_delivery(conn, delivery_id))
-        return False
-
-    if not any(ctx.run_on_each_node(has_delivery)):
+    try:
+        deliveries.get_delivery(ctx.conn, delivery_id)
+    except NotFoundError:
         return  # another installation sent this webhook, so publishing it is not a loop
     message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

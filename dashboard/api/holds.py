@@ -34,11 +34,10 @@ def start_hold(body: dict[str, Any]) -> shapes.StartedHold:
 @blueprint.post("/holds/<hold_id>/release")
 @requires_role("operator")
 @accepts_json_body(shapes.HoldRelease)
-def release_hold(hold_id: str, body: dict[str, Any]) -> shapes.ChangedHold:
+def release_hold(hold_id: str, body: dict[str, Any]) -> shapes.Hold:
     """Release a hold, and send what no other hold covers. Releasing it again has no effect.
 
     Without `force`, the answer is 409 while a discard of its unsent events is incomplete.
     """
     id_ = parse_path_id(hold_id, "hold")
-    released = ops.holds.release_hold(ctx, id_, force=bool(body.get("force")))
-    return convert.changed_hold_json(*released)
+    return convert.hold_json(ops.holds.release_hold(ctx, id_, force=bool(body.get("force"))))

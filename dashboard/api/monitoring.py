@@ -1,10 +1,8 @@
 """Statistics, workers, alerts, the audit log and encryption keys."""
 
 from functools import partial
-from typing import Any
 
 from flask import g, request
-from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost import shapes
@@ -21,7 +19,6 @@ from fencepost.dashboard.db.database import (
     SLOW_QUERY_TIMEOUT,
     request_transaction,
 )
-from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import revealing
 from fencepost.dashboard.ui.periods import choose_chart_step_size, first_chart_step_start
@@ -29,8 +26,6 @@ from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.operations.status import read_status
 from fencepost.shapes import convert
-from fencepost.stats.figures import TimeSeries
-from fencepost.store.each_node import EachNodeReader, sequential_node_reader
 from fencepost.store.health import alerts
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import figures
@@ -48,9 +43,7 @@ def read_stats() -> shapes.Stats:
         timeout=SLOW_QUERY_TIMEOUT, conn=process_services().replica.connection()
     ) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
-        stats = figures.sum_stats_across_nodes(
-            _make_each_node_reader(conn, tenant), window, sub, tenant
-        )
+        stats = figures.read_stats(conn, window, sub, tenant)
     return convert.stats_json(stats, tenant=tenant)
 
 
@@ -68,20 +61,10 @@ def read_steps() -> shapes.TimeSeries:
         window = figures.resolve_time_window(conn, query.since, query.until)
         step = choose_chart_step_size(window)
         begins_at = first_chart_step_start(window, step)
-        parts = _make_each_node_reader(conn, tenant)(
-            lambda node: figures.read_metrics_time_series(
-                node, window, step, sub, begins_at=begins_at, tenant=tenant
-            )
+        series = figures.read_metrics_time_series(
+            conn, window, step, sub, begins_at=begins_at, tenant=tenant
         )
-    series = TimeSeries.sum_of(parts) if len(parts) > 1 else parts[0]
     return convert.time_series_json(series, window, step=step, sub=sub, tenant=tenant)
-
-
-def _make_each_node_reader(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
-    """Return a function that runs a query on each node of a fleet, or else just on ``conn``."""
-    if current_fleet():
-        return ops.statistics.make_node_query_runner(ctx, tenant, timeout=SLOW_QUERY_TIMEOUT)
-    return sequential_node_reader(conn)
 
 
 def _requested_tenant(query: DeliveryFilter) -> str | None:
@@ -108,18 +91,13 @@ def list_workers() -> shapes.Workers:
 @requires_role("viewer")
 def list_alerts() -> shapes.Alerts:
     """List open and recently closed alerts."""
-    return {
-        "data": [
-            convert.alert_json(each)
-            for each in ops.statistics.query_nodes_and_merge(ctx, alerts.list_alerts)
-        ]
-    }
+    return {"data": [convert.alert_json(each) for each in alerts.list_alerts(ctx.conn)]}
 
 
 @blueprint.get("/audit")
 @requires_role("viewer")
 @accepts_query_parameters(shapes.ActionQuery)
-def list_audit() -> ListResponse[shapes.Action]:
+def list_audit() -> ListResponse[shapes.AuditEntry]:
     """List audit log entries, newest first. Admins also see client addresses."""
     extra_params = ("limit", "after", "before")
     scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), also=extra_params)
@@ -128,18 +106,16 @@ def list_audit() -> ListResponse[shapes.Action]:
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
     to_json = partial(convert.audit_entry_json, with_address=g.actor.role.is_at_least(Role.ADMIN))
-    return paginated_response(
-        page, lambda each: to_json(each.row, node=each.node), scope=scope.fingerprint()
-    )
+    return paginated_response(page, to_json, scope=scope.fingerprint())
 
 
 @blueprint.get("/keys")
 @requires_role("viewer")
 def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
-    waiting = ops.statistics.query_nodes_and_merge(ctx, read_missing_encryption_keys)
+    waiting = read_missing_encryption_keys(ctx.conn)
     return {
         "data": revealing.list_encryption_key_ids(),
         "unavailable": revealing.kms_errors_by_setting(),
-        "waiting": [convert.json_from_attributes(shapes.Keyless, each) for each in waiting],
+        "waiting": [convert.json_from_attributes(shapes.MissingKey, each) for each in waiting],
     }

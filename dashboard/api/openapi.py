@@ -29,8 +29,7 @@ from fencepost.dashboard.api.schemas import (
 )
 from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, requires_no_login, role_required_by_view
 from fencepost.dashboard.runtime import process_services
-from fencepost.shapes import EventType, Fault, Id, Number, TenantId
-from fencepost.text import reason_phrase
+from fencepost.shapes import EventType, Id, Number, Problem, TenantId
 
 ViewFunction = Callable[..., Any]
 
@@ -45,10 +44,6 @@ After a 429 or 503 nothing was changed, and `Retry-After` has the number of seco
 **Lists** are paginated. Pass `next` as `after`, or `prev` as `before`, with the same filters.
 
 **Publishing and creating** with an idempotency key are safe to retry: they take effect once.
-
-**In a fleet**, an answer that lacks the data of a node has the header `Fencepost-Nodes-Away`. It
-lists their names, or is `*` for a token that is bound to a tenant. Likewise,
-`Fencepost-Not-In-Force` names the nodes on which an edit that was saved is not in force yet.
 """
 _RESPONSE_HEADERS_BY_STATUS: Final[Mapping[int, JsonObject]] = {
     201: {"Location": ("URL of the new resource", {"type": "string", "format": "uri-reference"})},
@@ -197,7 +192,7 @@ def _describe_query_parameters(view: ViewFunction) -> Iterator[JsonObject]:
             "in": "query",
             **required,
             **description,
-            "schema": adapt_for_code_generators(schema, is_request=True),
+            "schema": adapt_for_code_generators(schema),
         }
 
 
@@ -231,7 +226,7 @@ def _describe_request_body(view: ViewFunction, schemas: SchemaRegistry) -> JsonO
 
 
 def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> JsonObject:  # noqa: ANN401  # any type
-    response: JsonObject = {"description": reason_phrase(status)}
+    response: JsonObject = {"description": HTTPStatus(status).phrase}
     is_failed_probe = status == HTTPStatus.SERVICE_UNAVAILABLE and shape is not None
     if not is_failed_probe:
         response |= _describe_response_headers(status)
@@ -243,9 +238,9 @@ def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> Json
 
 
 def _describe_error_response(status: int, schemas: SchemaRegistry) -> JsonObject:
-    content = {PROBLEM_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(Fault)}}
+    content = {PROBLEM_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(Problem)}}
     return {
-        "description": reason_phrase(status),
+        "description": HTTPStatus(status).phrase,
         **_describe_response_headers(status),
         "content": content,
     }
@@ -265,9 +260,7 @@ def _error_responses_by_status(
     """Describe a route's error responses by status."""
     role = role_required_by_view(view)
     if not rule.endpoint.startswith("api."):
-        # /openapi.json is public, but still lists 401 and 503, because clients generated from
-        # released versions refer to those responses.
-        refusals = () if role == NO_LOGIN_REQUIRED and view is not read_document else (401, 503)
+        refusals = () if role == NO_LOGIN_REQUIRED else (401, 503)
         return {status: _describe_response(status, None, schemas) for status in refusals}
     statuses = [400, 422, 503] if role == NO_LOGIN_REQUIRED else [400, 401, 403, 422, 429, 503]
     fields = getattr(getattr(view, "body_shape", None), "__annotations__", ())
@@ -290,8 +283,7 @@ def read_document() -> Response:
         "servers": [{"url": request.script_root or "/"}],
     }
     # A custom header prefix means that the installation has its own brand. Its customers read this
-    # document, so omit Fencepost's name and the details for operators.
+    # document, so omit Fencepost's name.
     if process_services().settings.conventions.has_custom_header_prefix:
-        introduction = _API_DESCRIPTION.partition("\n**In a fleet")[0]
-        document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
+        document["info"] = document["info"] | {"title": "Webhooks"}
     return jsonify(document)

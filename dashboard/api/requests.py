@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, wraps
-from typing import IO, Annotated, Any, Final, Literal, NoReturn, TypedDict
+from typing import IO, Any, Final, NoReturn, TypedDict
 
 import msgspec
 from flask import current_app, g, request
@@ -303,15 +303,6 @@ class PaginationParameters:
     before: str | None = None
 
 
-class IdempotencyParameters(TypedDict, total=False):
-    """The query parameters of a route that takes an idempotency key."""
-
-    idempotent: Annotated[
-        Literal["true"],
-        msgspec.Meta(description="refuse the call unless its `Idempotency-Key` is honoured"),
-    ]
-
-
 def accepts_query_parameters[ViewFunctionT: Callable[..., Any]](
     shape: type[Any],
 ) -> Callable[[ViewFunctionT], ViewFunctionT]:
@@ -326,9 +317,7 @@ def accepts_query_parameters[ViewFunctionT: Callable[..., Any]](
 
 def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, QueryParameter]:
     """Return a route's declared query parameters by name."""
-    is_creating = f"api.{view.__name__}" in idempotency.ROUTES_ACCEPTING_KEY
-    default_shape = IdempotencyParameters if is_creating else NoQueryParameters
-    shape: type = getattr(view, "query_shape", default_shape)
+    shape: type = getattr(view, "query_shape", NoQueryParameters)
     return _query_parameters_of_typeddict(shape)
 
 
@@ -344,8 +333,14 @@ def _query_parameters_of_typeddict(shape: type[Any]) -> Mapping[str, QueryParame
 
 def check_request_query_string() -> None:
     """Check this request's query parameters."""
-    if request.endpoint is not None:
-        check_query_parameters(current_app.view_functions[request.endpoint], request.args)
+    if request.endpoint is None:
+        return
+    args: MultiDict[str, str] = request.args
+    if request.endpoint in idempotency.ROUTES_ACCEPTING_KEY:
+        # The Python client of 0.8 adds this parameter to every call that creates something.
+        args = args.copy()
+        args.poplist("idempotent")
+    check_query_parameters(current_app.view_functions[request.endpoint], args)
 
 
 def check_query_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> None:

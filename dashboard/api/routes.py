@@ -13,7 +13,6 @@ from fencepost.dashboard.api.errors import (
     response_for_exception,
 )
 from fencepost.dashboard.api.requests import check_request_query_string
-from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import process_services
 
 _EVENT_TYPE_IN_JSON_PATTERN: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
@@ -57,12 +56,8 @@ def _rename_builtin_event_types(response: Response) -> Response:
 @blueprint.errorhandler(idempotency.KeyAlreadyUsedError)
 def _replay_response(_error: Exception) -> Response:
     try:
-        stored_response = idempotency.load_stored_response()
+        return idempotency.load_stored_response()
     except idempotency.FirstResponseMissingError as error:
         return response_for_exception(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return response_for_exception(error)
-    # Propagate edits again and warn of lagging nodes: a node may still lack the edit made by the
-    # first request with this idempotency key.
-    ctx.warn_of_lagging_nodes(ctx.propagate_edits())
-    return stored_response

@@ -14,24 +14,6 @@ JsonObject = dict[str, Any]
 
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 _INT32_EXCLUSIVE_MAX: Final = 2**31
-_PUBLIC_NAME_BY_CLASS: Final = {
-    "Answer": "StoredResponse",
-    "Action": "AuditEntry",
-    "Body": "TransformedBody",
-    "Draft": "DiscardDraft",
-    "Fault": "Problem",
-    "Finding": "SchemaMismatch",
-    "Found": "SearchResult",
-    "FoundThings": "SearchResults",
-    "HeardEvent": "PolledEvent",
-    "Imported": "ImportResult",
-    "Keyless": "MissingKey",
-    "Published": "PublishedEvent",
-    "Row": "TrailRow",
-    "Start": "DiscardStart",
-    "Step": "StatsStep",
-}
-"""Public names for the shapes whose own names would be unclear in a generated client."""
 _BASE_NAMES_BY_CLASS_NAME: Final = {
     "DeliveryFilter": ("DeliveryTraits", "DeadTraits"),
     "DeliveryQuery": ("DeliveryTraits", "DeadTraits"),
@@ -39,7 +21,7 @@ _BASE_NAMES_BY_CLASS_NAME: Final = {
     "DetailedReplay": ("Replay",),
     "DetailedTenant": ("Tenant",),
     "NewTenant": ("Tenant",),
-    "ReplayDraft": ("Draft",),
+    "ReplayDraft": ("DiscardDraft",),
     "TenantChange": ("Tenant",),
 }
 """The base classes whose field descriptions a shape inherits. A TypedDict forgets its bases."""
@@ -69,16 +51,12 @@ class SchemaRegistry:
             component["additionalProperties"] = not is_closed
             if is_closed:
                 _mark_fields_omit_if_unset(component)
-            self.components[_public_schema_name(name)] = adapt_for_code_generators(
-                component, is_request=is_closed
-            )
+            self.components[_public_schema_name(name)] = adapt_for_code_generators(component)
         return adapt_for_code_generators(schema)
 
 
 def _public_schema_name(name: str) -> str:
-    if match := re.fullmatch(r"Listing_(\w+)_", name):
-        return f"{_public_schema_name(match[1])}Page"
-    return _PUBLIC_NAME_BY_CLASS.get(name, name)
+    return re.sub(r"^Listing_(\w+)_$", r"\1Page", name)
 
 
 def field_description(shape: str, name: str, schema: JsonObject) -> str:
@@ -105,7 +83,7 @@ def _mark_fields_omit_if_unset(body: JsonObject) -> None:
                 field["description"] += f"; default {json.dumps(variant.pop('default'))}"
 
 
-def adapt_for_code_generators(root: JsonObject, *, is_request: bool = False) -> JsonObject:
+def adapt_for_code_generators(root: JsonObject) -> JsonObject:
     """Make explicit what JSON Schema only implies, because code generators do not infer it."""
     for schema in _walk_schemas(root):
         _simplify_unions(schema)
@@ -118,15 +96,7 @@ def adapt_for_code_generators(root: JsonObject, *, is_request: bool = False) -> 
             and schema.get("maximum", _INT32_EXCLUSIVE_MAX) >= _INT32_EXCLUSIVE_MAX
         ):
             schema["format"] = "int64"
-        is_untyped = "enum" in schema and "type" not in schema
-        if is_request and (is_untyped or schema.get("format") == "time-or-ago"):
-            # Put the type inside allOf. Released OpenAPI documents give request enums and
-            # time-or-ago fields no type, and a comparison with them must not report a change.
-            inner = {
-                name: schema.pop(name) for name in ("enum", "format", "type") if name in schema
-            }
-            schema["allOf"] = [inner | {"type": "string"}]
-        elif "enum" in schema:
+        if "enum" in schema:
             schema.setdefault("type", "string")
         if schema.get("type") == "object" and "properties" not in schema:
             schema.setdefault("additionalProperties", True)

@@ -23,13 +23,13 @@ from fencepost.dashboard.auth import requires_no_login, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.dashboard.ui.picker import unknown_pattern_warnings
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin, endpoint_urls_if_admin
 from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import NotFoundError
 from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store.configuration import secrets, subscriptions
+from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.defaults import edit_warnings
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
@@ -199,7 +199,7 @@ def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedS
 @accepts_json_body(shapes.TestEvent)
 def test_subscription(
     subscription_id: str, body: dict[str, Any]
-) -> AcceptedResponse[shapes.Published]:
+) -> AcceptedResponse[shapes.PublishedEvent]:
     """Send a test event to this subscription, even if it is paused or off. It has one attempt."""
     id_ = parse_path_id(subscription_id, "subscription")
     event_id = ops.subscriptions.send_test_event(ctx, id_, body.get("event_type"))
@@ -213,5 +213,5 @@ def _subscription_response(sub: Subscription, *more_warnings: str) -> shapes.Sub
     if sub.is_stopped:
         paused = ops.pauses.count_paused_by_subscription(ctx, sub)
         document["waiting"] = convert.waiting_deliveries_json(paused)
-    typos = unknown_pattern_warnings(sub.event_types).values()
+    typos = unknown_event_type_warnings(ctx.conn, sub.event_types).values()
     return {**document, "warnings": [*typos, *url_warnings(url), *more_warnings]}

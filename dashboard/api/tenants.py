@@ -46,10 +46,6 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
             page = tenants.list_tenants(
                 conn, limit=window.limit, after=window.after, before=window.before
             )
-    if not own_tenant and ctx.fleet and ctx.current_node != ctx.fleet.owner:
-        # Mark the list as incomplete: a tenant that has events but no row in webhook_tenants is
-        # listed only by the owner node.
-        ctx.unreachable_node_names.add(ctx.fleet.owner.name)
     healths = ops.health.read_tenant_health(ctx, page.rows)
     return paginated_response(
         page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants"
@@ -62,12 +58,10 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
 def create_tenant(body: dict[str, Any]) -> CreatedResponse[shapes.Tenant]:
     """Create a tenant, or set the given fields if it exists.
 
-    Only a removed tenant needs this before it can have events and subscriptions. In a fleet, so
-    does one that is to live on another node than the owner.
+    Only a removed tenant needs this before it can have events and subscriptions.
     """
     tenant = body.pop("tenant")
-    node = body.pop("node", None)
-    created = ops.tenants.create_or_update_tenant(ctx, tenant, body, node=node)
+    created = ops.tenants.create_or_update_tenant(ctx, tenant, body)
     return (
         _tenant_response(created),
         201,

@@ -1,1 +1,1 @@
-"""The dashboard's connections: pools, read-only models, and the nodes of a fleet."""
+"""The dashboard's connections: pools, transactions and read-only models."""

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Any, Final, cast
+from typing import Any, Final, NoReturn, cast
 
 from flask import has_request_context, request
 from psycopg import Connection
@@ -52,18 +52,13 @@ class PoolOpener:
 
 
 class BudgetedPool(QueuePool):
-    """Reserves a quarter of its connections for publishing and health probes.
-
-    Attributes:
-        seats: slots for half of the connections, for the requests that are pinned to its node.
-    """
+    """Reserves a quarter of its connections for publishing and health probes."""
 
     def __init__(self, creator: PoolOpener, **options: Any) -> None:  # noqa: ANN401
         super().__init__(cast("Any", creator), **options)
         self._opener: Final = creator
         self._slots: Final = ConnectionSlots(1)
         self._page_slots: Final = ConnectionSlots(1)
-        self.seats: Final = ConnectionSlots(1)
         self._last_concurrent_use_at = self._refused_at = -math.inf
 
     @property
@@ -121,7 +116,6 @@ class BudgetedPool(QueuePool):
         opened = max(1, self.checkedin() + self.checkedout())
         self._slots.resize(min(capacity, opened) if is_full else capacity)
         self._page_slots.resize(max(1, capacity - max(1, capacity // 4)))
-        self.seats.resize(max(1, capacity // 2))
 
     def _do_return_conn(self, record: ConnectionPoolEntry) -> None:
         """Free the slots only once the connection is back, or the next request would open one."""
@@ -132,3 +126,10 @@ class BudgetedPool(QueuePool):
 def pool_of(engine: Engine) -> BudgetedPool:
     """Return an engine's current pool."""
     return cast("BudgetedPool", engine.pool)
+
+
+def run_spare_connection_reaper(engine: Engine) -> NoReturn:
+    """Close an engine's spare connections every second. Run this in a daemon thread."""
+    while True:
+        threading.Event().wait(1)
+        pool_of(engine).close_spare_connections()

@@ -13,32 +13,17 @@ from typing import Any, Final
 import psycopg
 from flask import Flask, g, has_request_context, request
 from psycopg import Connection
-from sqlalchemy import Engine, create_engine, event
+from sqlalchemy import event
 from sqlalchemy.engine import Connection as SQLAlchemyConnection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 
-from fencepost.connections import as_wrong_node_error
 from fencepost.dashboard.db.budget import BudgetedPool, PoolOpener
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import (
-    ConnectionFactory,
-    DatabaseOutageError,
-    FleetConnectionPools,
-    current_fleet,
-    current_node,
-    refresh_fleet,
-)
-from fencepost.errors import (
-    DatabaseUnavailableError,
-    FencepostError,
-    NodeUnreachableError,
-    NotFoundError,
-)
+from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.settings import Settings
 from fencepost.store import connections
 from fencepost.store.encodings import unstorable_text_error
-from fencepost.store.fleet import Node, tenant_home_and_former_nodes
 from fencepost.store.installation import checks
 from fencepost.store.schema import check_schema_compatible
 
@@ -46,7 +31,7 @@ log = logging.getLogger(__name__)
 
 REPLICA_BIND_NAME: Final = "replica"  # Flask-SQLAlchemy's bind key for the read replica's pool
 _TENANT_ENVIRON_KEY: Final = "fencepost.tenant"
-TENANT_NODES_ENVIRON_KEY: Final = "fencepost.tenant_nodes"
+DATABASE_DOWN_MESSAGE: Final = "The database cannot be reached right now."
 POOL_SIZE: Final = 16  # the maximum per pool; each connection is opened on first use
 # A page's query is cancelled after this long, so that it cannot tie up a connection.
 _DEFAULT_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
@@ -68,31 +53,8 @@ class StatementTimeoutError(DatabaseUnavailableError):
     """A query was cancelled by the statement timeout."""
 
 
-def node_unreachable_error(*names: str) -> NodeUnreachableError:
-    """Return the error for a request that needs unreachable nodes. Only operators see the names."""
-    noun = "Nodes" if len(names) > 1 else "Node"
-    nodes = f"{noun} {' and '.join(names)}"
-    subject = nodes if may_see_node_names() else "Some data"
-    return NodeUnreachableError(f"{subject} cannot be reached right now.")
-
-
-class OwnerUnreachableError(NodeUnreachableError):
-    """The fleet's owner node is unreachable, and a configuration edit or a login needs it."""
-
-    FOR_CUSTOMERS: Final = "Changes and new logins are not possible right now. Try again shortly."
-
-    def __init__(self, name: str) -> None:
-        message = (
-            f"Changes and new logins need node {name}, the owner, which cannot be reached right"
-            " now. Deliveries on the other nodes go on."
-        )
-        if not may_see_node_names():
-            message = self.FOR_CUSTOMERS
-        self.args = (message,)
-
-
-def may_see_node_names() -> bool:
-    """Return whether this request is an operator's, who may be told the names of nodes."""
+def is_operator_request() -> bool:
+    """Return whether this request has an authorized caller who is not bound to a tenant."""
     if not has_request_context() or _TENANT_ENVIRON_KEY in request.environ:
         return False
     return "actor" in g and g.actor.tenant is None
@@ -103,13 +65,9 @@ def init_app(app: Flask, settings: Settings) -> None:
     if settings.database_url is None:
         raise DatabaseUnavailableError("There is no database yet; `fencepost up` starts one.")
     app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg://"
-    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool_options(
-        partial(open_autocommit_connection, settings.database_url, settings), settings
-    )
+    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool_options(settings.database_url, settings)
     if settings.replica_url is not None:
-        replica_pool = _pool_options(
-            partial(open_autocommit_connection, settings.replica_url, settings), settings
-        )
+        replica_pool = _pool_options(settings.replica_url, settings)
         app.config["SQLALCHEMY_BINDS"] = {
             REPLICA_BIND_NAME: {"url": "postgresql+psycopg://"} | replica_pool
         }
@@ -123,37 +81,16 @@ def init_app(app: Flask, settings: Settings) -> None:
                 schema=settings.schema,
             )
 
-    def new_engine(open_: ConnectionFactory) -> Engine:
-        engine = create_engine("postgresql+psycopg://", **_pool_options(open_, settings))
-        event.listen(engine, "begin", confine_to_request_tenant)
-        return engine
-
     with app.app_context():
         for engine in db.engines.values():
             event.listen(engine, "begin", confine_to_request_tenant)
-        app.extensions["fencepost_pools"] = FleetConnectionPools(
-            db.engine,
-            settings.database_url,
-            connect=partial(open_autocommit_connection, settings=settings),
-            new_engine=new_engine,
-        )
 
 
 def bind_request_to_tenant(tenant: str) -> None:
     """Confine every further transaction of this request to a tenant's rows, in every pool."""
-    if current_fleet():
-        request.environ[TENANT_NODES_ENVIRON_KEY] = read_home_and_former_nodes(tenant)
     db.session.close()
     # Keep the tenant in the WSGI environment, which lasts through a streamed response, unlike g.
     request.environ[_TENANT_ENVIRON_KEY] = tenant
-
-
-def read_home_and_former_nodes(tenant: str) -> list[Node]:
-    """Return the node where a tenant lives, followed by those where it lived before."""
-    try:
-        return tenant_home_and_former_nodes(current_request_connection(), current_fleet(), tenant)
-    except NotFoundError:  # the tenant's node just joined, so the cached node list lacks it
-        return tenant_home_and_former_nodes(current_request_connection(), refresh_fleet(), tenant)
 
 
 def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
@@ -167,7 +104,8 @@ def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
     )
 
 
-def _pool_options(open_: ConnectionFactory, settings: Settings) -> dict[str, Any]:
+def _pool_options(url: str, settings: Settings) -> dict[str, Any]:
+    open_ = partial(open_autocommit_connection, url, settings)
     return {
         "creator": PoolOpener(open_, settings.connection_limit),
         "poolclass": BudgetedPool,
@@ -211,10 +149,6 @@ def request_transaction(
             if timeout is not None:
                 conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
             yield conn
-            # If the connection is closed, its node failed while the caller queried all nodes. Such
-            # a query skips a failed node instead of raising, so raise here.
-            if conn.closed:
-                raise DatabaseOutageError  # noqa: TRY301
             db.session.commit()
         except BaseException:
             db.session.rollback()
@@ -259,11 +193,7 @@ def translate_db_error(
             f"Took longer than {timeout}. Narrow the time range or pick a subscription."
         )
     if isinstance(cause, psycopg.Error) and connections.is_database_outage(cause):
-        return DatabaseOutageError()
-    # A "wrong node" error here means that an edit reached a node other than the owner. Publishing
-    # translates that error itself, to WrongNodeError.
-    if wrong_node_error := as_wrong_node_error(error):
-        return OwnerUnreachableError(wrong_node_error.node)
+        return DatabaseUnavailableError(DATABASE_DOWN_MESSAGE)
     return unstorable_text_error(cause)
 
 
@@ -277,9 +207,8 @@ class ReplicaReadRouter:
         """Return a connection, in this request's session, that sees everything committed so far.
 
         Falls back to the primary if the standby is down or does not catch up in half a second.
-        A fleet uses no standby.
         """
-        if time.monotonic() < self._skip_until or current_node() is not None:
+        if time.monotonic() < self._skip_until:
             return current_request_connection()
         try:
             with translating_db_errors():

@@ -1,11 +1,13 @@
 """Read-only ORM models. All writes use the named SQL in ``fencepost.store``."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from flask_sqlalchemy import SQLAlchemy
+from flask_sqlalchemy.session import Session
 from sqlalchemy import (
     BindParameter,
     ColumnElement,
@@ -23,10 +25,10 @@ from sqlalchemy import (
     select,
 )
 from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
 from fencepost import models
-from fencepost.dashboard.db.pools import NodeRoutingOrmSession, orm_session_scope_key
 from fencepost.deliveries.states import UNDER_LEASE, WAITING, State
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store.queries import encode_uuid_array
@@ -44,10 +46,14 @@ class OrmModelBase(DeclarativeBase):
     )
 
 
-db = SQLAlchemy(
-    model_class=OrmModelBase,
-    session_options={"class_": NodeRoutingOrmSession, "scopefunc": orm_session_scope_key},
-)
+class _OrmSession(Session):
+    def close(self) -> None:
+        """Release the connections, ignoring errors: a dead connection has nothing to roll back."""
+        with suppress(SQLAlchemyError):
+            super().close()
+
+
+db = SQLAlchemy(model_class=OrmModelBase, session_options={"class_": _OrmSession})
 
 
 def equals_any_id(column: SQLColumnExpression[UUID], ids: Iterable[UUID]) -> ColumnElement[bool]:
@@ -68,7 +74,6 @@ class Tenant(OrmModelBase):
 
     id: Mapped[str] = mapped_column(primary_key=True)
     name: Mapped[str | None]
-    node: Mapped[str | None]
     paused_reason: Mapped[str | None]
     removed_at: Mapped[datetime | None]
 

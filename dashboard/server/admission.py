@@ -12,9 +12,8 @@ from flask import Flask, Response, current_app, request
 from werkzeug.exceptions import TooManyRequests
 
 from fencepost.dashboard.access import tabs
-from fencepost.dashboard.db.budget import IS_PAGE_REQUEST_ENVIRON_KEY
+from fencepost.dashboard.db.budget import IS_PAGE_REQUEST_ENVIRON_KEY, pool_of
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import connection_pools
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.server.tenant_quotas import (
     QuotaExceededError,
@@ -165,7 +164,7 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
     is_publishing = may_publish and request.endpoint in PUBLISHING_ROUTES
     quotas = _admission_state().publishing if is_publishing else _admission_state().pages
     # However small the pool is, a tenant's publishing and its pages leave some of it to others.
-    share = max(1, connection_pools().first_pool.capacity // (2 if is_publishing else 5))
+    share = max(1, pool_of(db.engine).capacity // (2 if is_publishing else 5))
     try:
         _taken_slots_exit_stack().enter_context(quotas.hold_slot(tenant, at_most=share))
     except QuotaExceededError:

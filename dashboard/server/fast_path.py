@@ -5,8 +5,7 @@ one with the same token, host and content type (the "precedent"), and it copies 
 headers. Any request that does not become a new event goes unchanged to gunicorn and the view.
 
 gunicorn's event loop reads the requests. One thread commits all that are waiting, and sends their
-responses. A fleet has one such thread per node, and routes a tenant's events to the node that the
-view last used for them.
+responses.
 
 Every request of a tenant passes the waiting room first, whichever path it then takes.
 """
@@ -21,11 +20,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 from urllib.parse import parse_qsl, unquote
 
 from flask import Flask, Response, g, request, request_finished
@@ -46,14 +45,13 @@ from fencepost.dashboard.api.events import (
 from fencepost.dashboard.api.requests import check_query_parameters
 from fencepost.dashboard.auth import Actor
 from fencepost.dashboard.db.budget import pool_of
-from fencepost.dashboard.db.pools import FleetConnectionPools
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.dashboard.server.waiting_room import RequestWaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.producer import NewEvent
-from fencepost.store.fleet import Node
 from fencepost.store.publishing.publish import HttpPublishRequest
 
 log = logging.getLogger(__name__)
@@ -189,14 +187,6 @@ class _RequestAwaitingCommit:
     call: HttpPublishRequest
 
 
-@dataclass(slots=True)
-class _CommitQueue:
-    """The requests waiting to be committed to one database. A queued None stops its thread."""
-
-    waiting: SimpleQueue[_RequestAwaitingCommit | None] = field(default_factory=SimpleQueue)
-    stalled_at: float = math.inf
-
-
 class PublishFastPath:
     """Looks at each request before gunicorn gives it a thread."""
 
@@ -211,9 +201,9 @@ class PublishFastPath:
         self._requests_in_view: Final[dict[socket.socket | None, RequestHead]] = {}
         # Partly received requests: the bytes so far, and a deadline.
         self._incomplete_requests: Final[dict[TConn, tuple[bytes, float]]] = {}
-        self._pools: Final[FleetConnectionPools] = self._app.extensions["fencepost_pools"]
-        self._fleet = self._pools.known
-        self._queues: Final[dict[Node | None, _CommitQueue]] = {}
+        self._awaiting_commit: Final[SimpleQueue[_RequestAwaitingCommit]] = SimpleQueue()
+        self._has_commit_thread = False
+        self._commit_stalled_at = math.inf
         self._keep_alive_future: Final[Future[bool]] = Future()
         self._keep_alive_future.set_result(True)
         self._admission: Final[admission.ProcessAdmissionState] = self._app.extensions[
@@ -225,6 +215,7 @@ class PublishFastPath:
             turn_away=self._refuse_and_close,
         )
         with self._app.app_context():
+            self._engine: Final = db.engine
             refusal = errors.response_for_exception(admission.quota_exceeded_error())
         self._quota_refusal_bytes: Final = (
             f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
@@ -321,33 +312,17 @@ class PublishFastPath:
             self._wait_for_more_bytes(conn, data, until)
             return True
         call = parse_publish_request(self._app, head, data[head.body_start :], accepted.actor)
-        queue = None if call is None else self._commit_queue_for(call)
-        if call is None or queue is None or now > queue.stalled_at:
+        if call is None or now > self._commit_stalled_at or not self._ensure_commit_thread():
             return False
-        queue.waiting.put(_RequestAwaitingCommit(conn, data, head, accepted, call))
+        self._awaiting_commit.put(_RequestAwaitingCommit(conn, data, head, accepted, call))
         return True
 
-    def _commit_queue_for(self, call: HttpPublishRequest) -> _CommitQueue | None:
-        """Return the queue for the event's database, or None if it cannot have one now."""
-        if self._fleet is not self._pools.known:
-            self._fleet = self._pools.known
-            while self._queues:
-                _, old_queue = self._queues.popitem()
-                old_queue.waiting.put(None)
-        node = None
-        if self._fleet.nodes:
-            tenant = call.event.tenant
-            node = self._fleet.owner if tenant is None else self._pools.homes.get(tenant)
-            if node is None or self._pools.is_node_unreachable(node):
-                return None
-        if (queue := self._queues.get(node)) is None:
-            if not pool_of(self._pools.engine_for_node(node)).has_group_commits:
-                return None
-            queue = self._queues[node] = _CommitQueue()
-            threading.Thread(
-                target=self._run_commit_loop, args=(queue, node), name="publish", daemon=True
-            ).start()
-        return queue
+    def _ensure_commit_thread(self) -> bool:
+        """Start the thread if the budget has a connection for it. Return whether it runs."""
+        if not self._has_commit_thread and pool_of(self._engine).has_group_commits:
+            threading.Thread(target=self._run_commit_loop, name="publish", daemon=True).start()
+            self._has_commit_thread = True
+        return self._has_commit_thread
 
     def _wait_for_more_bytes(self, conn: TConn, data: bytes, until: float) -> None:
         self._incomplete_requests[conn] = data, until
@@ -386,25 +361,21 @@ class PublishFastPath:
 
     # These methods run outside the event loop
 
-    def _run_commit_loop(self, queue: _CommitQueue, node: Node | None) -> None:
-        connect = (lambda: self._pools.pool_for_node(node).connect()) if node else None
-        with closing(GroupCommitter(self._app.extensions["fencepost"], connect)) as committer:
-            while True:
-                try:
-                    batch = [queue.waiting.get(timeout=_CALLER_CACHE_SECONDS)]
-                # Close the idle database connection. Permission to use the fast path expires after
-                # the same time, so the next request goes to the Flask view anyway.
-                except Empty:
-                    committer.close()
-                    continue
-                while len(batch) < _MAX_REQUESTS_PER_COMMIT and not queue.waiting.empty():
-                    batch.append(queue.waiting.get())
-                queue.stalled_at = time.monotonic() + _COMMIT_STALLED_AFTER_SECONDS
-                if requests := [each for each in batch if each]:
-                    self._commit_batch(committer, requests)
-                queue.stalled_at = math.inf
-                if batch[-1] is None:
-                    return
+    def _run_commit_loop(self) -> NoReturn:
+        committer = GroupCommitter(self._app.extensions["fencepost"])
+        while True:
+            try:
+                batch = [self._awaiting_commit.get(timeout=_CALLER_CACHE_SECONDS)]
+            # Close the idle database connection. Permission to use the fast path expires after the
+            # same time, so the next request goes to the Flask view anyway.
+            except Empty:
+                committer.close()
+                continue
+            while len(batch) < _MAX_REQUESTS_PER_COMMIT and not self._awaiting_commit.empty():
+                batch.append(self._awaiting_commit.get())
+            self._commit_stalled_at = time.monotonic() + _COMMIT_STALLED_AFTER_SECONDS
+            self._commit_batch(committer, batch)
+            self._commit_stalled_at = math.inf
 
     def _commit_batch(self, committer: GroupCommitter, batch: list[_RequestAwaitingCommit]) -> None:
         defer_to_event_loop = self._worker.method_queue.defer

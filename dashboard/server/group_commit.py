@@ -3,7 +3,6 @@
 import logging
 import select
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -12,7 +11,6 @@ from psycopg import Connection
 
 from fencepost import connections
 from fencepost.dashboard.db import database
-from fencepost.dashboard.db.pools import ConnectionFactory
 from fencepost.dashboard.runtime import ProcessServices
 from fencepost.publish import validate_and_seal_events
 from fencepost.store.connections import is_database_outage
@@ -24,12 +22,8 @@ log = logging.getLogger(__name__)
 class GroupCommitter:
     """Publishes batches of events over its own connection, opened on first use. Not thread-safe."""
 
-    def __init__(self, runtime: ProcessServices, connect: ConnectionFactory | None = None) -> None:
-        settings = runtime.settings
+    def __init__(self, runtime: ProcessServices) -> None:
         self._runtime: Final = runtime
-        self._connect = connect or partial(
-            database.open_autocommit_connection, str(settings.database_url), settings
-        )
         self._conn: Connection[Any] | None = None
         self._producer = runtime.producer()
         # Changes with the event type catalogue and the workers' encryption keys, which
@@ -83,7 +77,8 @@ class GroupCommitter:
     def _ensure_connection(self) -> Connection[Any]:
         if self._conn is None or _is_closed_by_server(self._conn):
             self.close()
-            self._conn = self._connect()
+            settings = self._runtime.settings
+            self._conn = database.open_autocommit_connection(str(settings.database_url), settings)
         return self._conn
 
 

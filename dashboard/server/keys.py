@@ -4,7 +4,6 @@ from typing import Final
 
 from flask import request
 
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
@@ -35,8 +34,5 @@ def prefetch_kms_keys() -> None:
 
 
 def _read_wrapped_key_ids(purpose: KeyPurpose) -> list[str]:
-    def read_key_ids() -> list[str]:
-        with request_transaction() as conn:
-            return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))
-
-    return fleet.run_with_failover(read_key_ids)
+    with request_transaction() as conn:
+        return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))

@@ -5,7 +5,6 @@ import os
 import re
 import threading
 import time
-import warnings
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
@@ -22,7 +21,6 @@ from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload, id_as_text, with_ids_as_text
 from fencepost.ids import uuid7
-from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrustAdapter
 
 API_PATH_PREFIX: Final = "/api/v1"
@@ -33,7 +31,6 @@ _MAX_PAGE_SIZE: Final = 100
 _MAX_RETRY_DELAY: Final = timedelta(minutes=1)
 _RETRYABLE_STATUSES: Final = frozenset({429, 502, 503, 504})
 _ALWAYS_RETRYABLE_STATUSES: Final = frozenset({429, 503})
-_IDEMPOTENT_QUERY_PARAM: Final = "idempotent"
 
 
 class ApiConnection:
@@ -65,30 +62,22 @@ class ApiConnection:
         is_creating: bool = False,
         **options: Any,  # noqa: ANN401
     ) -> requests.Response:
-        """Send a request. Retry reads, publishes, creating calls and any call that had no effect.
-
-        A creating call is sent with ``?idempotent=true``. A server too old to honour the
-        idempotency key rejects that unknown parameter, so a retry never takes effect twice.
-        """
+        """Send a request. Retry reads, publishes, creating calls and calls that had no effect."""
         is_safe_to_retry = (
             is_creating or method == "GET" or path.startswith(f"{API_PATH_PREFIX}/events")
-        )
-        request_options = (
-            {**options, "params": {_IDEMPOTENT_QUERY_PARAM: "true"}} if is_creating else options
         )
         attempt = 1
         while True:
             is_last = attempt == self._policy.max_attempts
             retry_after = None
             try:
-                response = self._send_once(method, path, request_options)
+                response = self._send_once(method, path, options)
             except requests.RequestException as error:
                 is_in_doubt = not _failed_to_connect(error)
                 if is_last or (is_in_doubt and not is_safe_to_retry):
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
                 if response.ok and not response.is_redirect:
-                    _warn_if_nodes_unreachable(method, path, response)
                     return response
                 api_error = error_from_response(response)
                 retry_statuses = (
@@ -191,22 +180,6 @@ class ApiConnection:
         return request
 
 
-def _warn_if_nodes_unreachable(method: str, path: str, response: Response) -> None:
-    for name, nodes in response.headers.items():
-        if method == "GET" and _same_header_ignoring_prefix(name, NODES_AWAY):
-            message = f"{path} may be incomplete"
-        elif _same_header_ignoring_prefix(name, NOT_IN_FORCE):
-            message = f"{method} {path} is not in force yet"
-        else:
-            continue
-        warnings.warn(f"{message} ({name}: {nodes})", IncompleteWarning, stacklevel=3)
-
-
-def _same_header_ignoring_prefix(name: str, expected_name: str) -> bool:
-    """Match a header name with any prefix, since bound tokens see the installation's prefix."""
-    return name.lower().endswith(expected_name.lower().removeprefix("fencepost-"))
-
-
 def _post_body_and_headers(fields: dict[str, object]) -> dict[str, Any]:
     """Return a POST's JSON body, without None fields, and the idempotency key for all retries."""
     body_fields = {name: value for name, value in fields.items() if value is not None}
@@ -238,10 +211,6 @@ def _build_api_path(segments: Iterable[object]) -> str:
 def _failed_to_connect(error: requests.RequestException) -> bool:
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return isinstance(error, requests.ConnectTimeout) or isinstance(reason, NewConnectionError)
-
-
-class IncompleteWarning(UserWarning):
-    """A fleet node was unreachable, so a response lacks its data or an edit is not in force."""
 
 
 class NoAnswerError(FencepostError):

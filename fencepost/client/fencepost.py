@@ -73,7 +73,7 @@ class Fencepost:
         tenant: payloads.IdLike | None = None,
         refs: Mapping[str, payloads.IdLike | None] | None = None,
         subscription: ResourceId | None = None,
-    ) -> shapes.Published:
+    ) -> shapes.PublishedEvent:
         """Publish an event. It is committed when this returns.
 
         Args:
@@ -103,12 +103,12 @@ class Fencepost:
         response = self._api.send_with_retries(
             "POST", path, params=_optional_event_fields(event), data=body, headers=headers
         )
-        published: shapes.Published = response.json()
+        published: shapes.PublishedEvent = response.json()
         return published
 
     def publish_many(
         self, events: Iterable[NewEvent | tuple[str, object]]
-    ) -> list[shapes.Published]:
+    ) -> list[shapes.PublishedEvent]:
         """Atomically publish up to 1,000 ``NewEvent`` objects or ``(type, payload)`` pairs."""
         body = "\n".join(map(_encode_batch_line, events)).encode()
         headers = {"Content-Type": _NDJSON_CONTENT_TYPE, **_trace_headers()}
@@ -175,9 +175,9 @@ class Fencepost:
             shapes.TimeSeries, "stats", "steps", **scope(since, until), sub=sub, tenant=tenant
         )
 
-    def search(self, text: str, *, tenant: str | None = None) -> list[shapes.Found]:
+    def search(self, text: str, *, tenant: str | None = None) -> list[shapes.SearchResult]:
         """Search by reference, or by id, idempotency key or name, or a prefix of one."""
-        return self._api.get(shapes.FoundThings, "search", q=text, tenant=tenant)["data"]
+        return self._api.get(shapes.SearchResults, "search", q=text, tenant=tenant)["data"]
 
     def alerts(self) -> list[shapes.Alert]:
         """List open and recently closed alerts."""
@@ -187,19 +187,15 @@ class Fencepost:
         """List workers and the latest fenced writes."""
         return self._api.get(shapes.Workers, "workers")
 
-    def nodes(self) -> list[shapes.Node]:
-        """List the nodes of a fleet with their health. A single database has none."""
-        return self._api.get(shapes.Nodes, "nodes")["data"]
-
     def actions(
         self,
         *,
         since: TimeRangeBound = None,
         until: TimeRangeBound = None,
         **traits: Unpack[ActionTraits],
-    ) -> Iterator[shapes.Action]:
+    ) -> Iterator[shapes.AuditEntry]:
         """List audit log entries, newest first."""
-        return self._api.list(shapes.Action, "audit", **scope(since, until, traits))
+        return self._api.list(shapes.AuditEntry, "audit", **scope(since, until, traits))
 
     def is_alive(self) -> bool:
         """Return whether the server responds."""
@@ -240,7 +236,7 @@ def _given_or_new_idempotency_key(event: NewEvent) -> str:
 
 
 def _optional_event_fields(event: NewEvent) -> dict[str, object]:
-    """Return the tenant, refs and subscription, if set. A 0.2 server rejects these fields."""
+    """Return the tenant, refs and subscription, if set."""
     subscription = str(event.subscription or "")
     fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
     return {name: value for name, value in fields.items() if value}

@@ -91,9 +91,9 @@ class Deliveries(_ApiResourceBase):
         """Return the original payload. Access is recorded in the audit log."""
         return self._api.post(shapes.Payload, "deliveries", delivery_id, "payload", "reveal")
 
-    def reveal_body(self, delivery_id: ResourceId) -> shapes.Body:
+    def reveal_body(self, delivery_id: ResourceId) -> shapes.TransformedBody:
         """Return the body that a transformation made. Access is recorded in the audit log."""
-        return self._api.post(shapes.Body, "deliveries", delivery_id, "body", "reveal")
+        return self._api.post(shapes.TransformedBody, "deliveries", delivery_id, "body", "reveal")
 
     def replay(
         self,
@@ -309,12 +309,12 @@ class Holds(_ApiResourceBase):
         """List the standing holds, oldest first."""
         return self._api.get(shapes.Holds, "holds")["data"]
 
-    def release(self, hold_id: ResourceId, *, force: bool = False) -> shapes.ChangedHold:
+    def release(self, hold_id: ResourceId, *, force: bool = False) -> shapes.Hold:
         """Release a hold, and send what no other hold covers.
 
         Without ``force``, raises ConflictError while a discard of its events is incomplete.
         """
-        return self._api.post(shapes.ChangedHold, "holds", hold_id, "release", force=force)
+        return self._api.post(shapes.Hold, "holds", hold_id, "release", force=force)
 
 
 class Discards(_ApiResourceBase):
@@ -471,10 +471,10 @@ class Subscriptions(_ApiResourceBase):
         *,
         event_type: str | None = None,
         idempotency_key: str | None = None,
-    ) -> shapes.Published:
+    ) -> shapes.PublishedEvent:
         """Publish a test event, or a described type's example, to this subscription only."""
         return self._api.create(
-            shapes.Published,
+            shapes.PublishedEvent,
             "subscriptions",
             subscription_id,
             "test",
@@ -523,9 +523,9 @@ class EventTypes(_ApiResourceBase):
         validation: shapes.Validation | None = None,
         dry_run: bool = False,
         name_from: str | None = None,
-    ) -> shapes.Imported:
+    ) -> shapes.ImportResult:
         """Atomically add or update the types in an OpenAPI, AsyncAPI or Fencepost file."""
-        imported: shapes.Imported = self._api.send_with_retries(
+        imported: shapes.ImportResult = self._api.send_with_retries(
             "POST",
             f"{API_PATH_PREFIX}/event-types/import",
             params={"validation": validation, "dry_run": int(dry_run), "name_from": name_from},
@@ -548,21 +548,12 @@ class Tenants(_ApiResourceBase):
         self,
         tenant: OwnId,
         *,
-        node: str | None = None,
         idempotency_key: str | None = None,
         **limits: Unpack[shapes.TenantChange],
     ) -> shapes.Tenant:
-        """Create or re-create a tenant, or set the given limits if it exists.
-
-        In a fleet it lives on ``node``, or else on the owner.
-        """
+        """Create or re-create a tenant, or set the given limits if it exists."""
         return self._api.create(
-            shapes.Tenant,
-            "tenants",
-            tenant=tenant,
-            node=node,
-            idempotency_key=idempotency_key,
-            **limits,
+            shapes.Tenant, "tenants", tenant=tenant, idempotency_key=idempotency_key, **limits
         )
 
     def list(self) -> Iterator[shapes.Tenant]:

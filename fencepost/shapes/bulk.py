@@ -32,7 +32,7 @@ class Selection(Reason):
     filter: DeliveryFilter
 
 
-class Draft(Selection, total=False):
+class DiscardDraft(Selection, total=False):
     """The deliveries to discard. Without `state` or `unsent`, the filter selects dead letters."""
 
     unsent: Annotated[
@@ -44,13 +44,17 @@ class Draft(Selection, total=False):
     ]
 
 
-class Start(Reason, total=False):
-    """A request to start a draft."""
+class StartTerms(Reason, total=False):
+    """The reason for starting a draft, and the count that was confirmed."""
 
     confirm: Annotated[
         Annotated[int, Meta(ge=0, le=2**53 - 1)] | None,
         Meta(description="if set, must equal `eligible`"),
     ]
+
+
+class DiscardStart(StartTerms):
+    """A request to start a draft."""
 
 
 class Pace(TypedDict, total=False):
@@ -64,7 +68,7 @@ class ReplayDraft(Selection, Pace):
     """A request to draft a bulk replay."""
 
 
-class ReplayStart(Start, Pace):
+class ReplayStart(StartTerms, Pace):
     """A request to start a replay. Omitted fields keep their drafted values."""
 
 
@@ -85,13 +89,7 @@ class Bulk(TypedDict):
     """Fields common to replays and discards."""
 
     id: Id
-    state: Annotated[
-        str,
-        Meta(
-            description="`UNKNOWN` while a node of a fleet that has part of it is away",
-            extra_json_schema={"enum": [*BULK_STATES, "UNKNOWN"]},
-        ),
-    ]
+    state: Annotated[str, Meta(extra_json_schema={"enum": [*BULK_STATES]})]
     filter: Annotated[
         Filter,
         Meta(description="as for listing deliveries, or with `failed_since` or `missed_since`"),

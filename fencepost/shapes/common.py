@@ -4,6 +4,7 @@ from typing import (
     Annotated,
     Any,
     Final,
+    NotRequired,
     TypedDict,
 )
 
@@ -105,20 +106,8 @@ type Number = Annotated[int, Meta(ge=1, le=999_999_999)]
 type Detail = dict[str, Any]
 
 
-NODES_AWAY: Final = "Fencepost-Nodes-Away"
-"""The response header that names the nodes of a fleet whose data an answer lacks."""
-NOT_IN_FORCE: Final = "Fencepost-Not-In-Force"
-"""The response header that names the nodes of a fleet that do not obey an edit yet."""
-
-
-class FromNode(TypedDict, total=False):
-    """Names the database of a fleet that has this."""
-
-    fleet_node: Annotated[str, Meta(description="its node; only in a fleet, and not for tenants")]
-
-
 class Problem(TypedDict):
-    """An RFC 9457 problem document."""
+    """An RFC 9457 problem document, with the location of the error in the request."""
 
     type: str
     title: str
@@ -126,15 +115,9 @@ class Problem(TypedDict):
     code: Annotated[str, Meta(description="a stable, machine-readable error code")]
     detail: Annotated[str, Meta(description="a human-readable explanation")]
     request_id: Annotated[str, Meta(description="identifies the request in the server log")]
-
-
-class Fault(Problem, total=False):
-    """A problem document, with the location of the error in the request."""
-
-    field: Annotated[str, Meta(description="the invalid field, parameter or header")]
-    line: Annotated[int, Meta(description="line number in an NDJSON body, starting at 1")]
-    lines: Annotated[
-        list[int], Meta(description="with `partly_published`: the lines that may be missing")
+    field: NotRequired[Annotated[str, Meta(description="the invalid field, parameter or header")]]
+    line: NotRequired[
+        Annotated[int, Meta(description="line number in an NDJSON body, starting at 1")]
     ]
 
 

@@ -54,8 +54,6 @@ def json_from_attributes[ShapeT](
     """Fill each field of ``shape`` from ``overrides`` or the same attribute of ``source``."""
     fields: dict[str, object] = {}
     for name in shape.__annotations__:
-        if name == "fleet_node":
-            continue
         if name in overrides:
             fields[name] = _to_json_value(overrides[name])
         elif name not in _OPTIONAL_RESPONSE_FIELDS or hasattr(source, name):
@@ -80,7 +78,7 @@ def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
 
 def catalogue_entry_json(entry: EventTypeWithUsage) -> shapes.DetailedCatalogueEntry:
     """Convert an event type with its example, schema and findings."""
-    findings = [json_from_attributes(shapes.Finding, each) for each in entry.findings]
+    findings = [json_from_attributes(shapes.SchemaMismatch, each) for each in entry.findings]
     return json_from_attributes(shapes.DetailedCatalogueEntry, entry, findings=findings)
 
 
@@ -154,14 +152,14 @@ def expression_trial_json(trial: _ExpressionTrialLike) -> shapes.Trial:
     return json_from_attributes(shapes.Trial, trial, published_at=trial.created_at, body=body)
 
 
-def transformed_body_json(body: TransformedBody) -> shapes.Body:
+def transformed_body_json(body: TransformedBody) -> shapes.TransformedBody:
     """Convert the body of a request."""
     return {"content_type": body.content_type, "body_base64": base64.b64encode(body.data).decode()}
 
 
-def trail_row_json(row: models.TrailRow) -> shapes.Row:
+def trail_row_json(row: models.TrailRow) -> shapes.TrailRow:
     """Convert a trail row."""
-    return json_from_attributes(shapes.Row, row, at=row.created_at)
+    return json_from_attributes(shapes.TrailRow, row, at=row.created_at)
 
 
 def fenced_write_json(write: models.FencedWrite) -> shapes.FencedWrite:
@@ -222,20 +220,19 @@ def bulk_discard_json(
     return document
 
 
+def hold_json(hold: Hold) -> shapes.Hold:
+    """Convert a hold."""
+    return json_from_attributes(shapes.Hold, hold)
+
+
 def holds_json(holds: Sequence[Hold]) -> shapes.Holds:
     """Convert a list of holds."""
-    return {"data": [json_from_attributes(shapes.Hold, hold) for hold in holds]}
-
-
-def changed_hold_json(hold: Hold, unreachable_nodes: Sequence[str]) -> shapes.ChangedHold:
-    """Convert a hold that these nodes could not be told about."""
-    return json_from_attributes(shapes.ChangedHold, hold, unreachable_nodes=unreachable_nodes)
+    return {"data": [hold_json(hold) for hold in holds]}
 
 
 def started_hold_json(effect: HoldEffect) -> shapes.StartedHold:
     """Convert a hold, with what may still be sent."""
-    hold = json_from_attributes(shapes.Hold, effect.hold)
-    return json_from_attributes(shapes.StartedHold, effect, old_workers=[], **hold)
+    return json_from_attributes(shapes.StartedHold, effect, **hold_json(effect.hold))
 
 
 def subscription_json(
@@ -292,10 +289,8 @@ def _encode_base64url(data: bytes) -> str:
 
 def tenant_json(tenant: models.Tenant, diagnosis: HealthDiagnosis | None = None) -> shapes.Tenant:
     """Convert a tenant."""
-    return _put_node_last_or_omit(
-        json_from_attributes(
-            shapes.Tenant, tenant, tenant=tenant.id, **_diagnosis_json_fields(diagnosis)
-        )
+    return json_from_attributes(
+        shapes.Tenant, tenant, tenant=tenant.id, **_diagnosis_json_fields(diagnosis)
     )
 
 
@@ -305,19 +300,7 @@ def detailed_tenant_json(
     diagnosis: HealthDiagnosis | None = None,
 ) -> shapes.DetailedTenant:
     """Convert a tenant with its activity."""
-    fields = json_from_attributes(
-        shapes.Tenant, tenant, tenant=tenant.id, **_diagnosis_json_fields(diagnosis)
-    )
-    return _put_node_last_or_omit(json_from_attributes(shapes.DetailedTenant, activity, **fields))
-
-
-def _put_node_last_or_omit[ShapeT](fields: ShapeT) -> ShapeT:
-    """Move ``node`` to the end, or leave it out if there is none."""
-    result = dict(cast("Mapping[str, object]", fields))
-    node = result.pop("node")
-    if node is not None:
-        result["node"] = node
-    return cast("ShapeT", result)
+    return json_from_attributes(shapes.DetailedTenant, activity, **tenant_json(tenant, diagnosis))
 
 
 def user_json(user: models.User) -> shapes.User:
@@ -347,10 +330,7 @@ def new_token_json(token: models.ApiToken, text: str) -> shapes.TokenWithText:
 
 def alert_json(alert: Alert) -> shapes.Alert:
     """Convert an alert."""
-    shape = json_from_attributes(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
-    if alert.node is None:
-        del shape["node"]
-    return shape
+    return json_from_attributes(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
 
 
 def incident_json(incident: Incident) -> shapes.Incident:
@@ -393,20 +373,16 @@ def discarded_missing_events_json(
     return {"discards": [bulk_discard_json(each) for each in discards], "passed_by": passed_by}
 
 
-def audit_entry_json(
-    action: models.AuditEntry, *, with_address: bool = False, node: str | None = None
-) -> shapes.Action:
+def audit_entry_json(action: models.AuditEntry, *, with_address: bool = False) -> shapes.AuditEntry:
     """Convert an audit log entry. Only admins may see the client's address."""
     address = action.address if with_address else None
-    shape = json_from_attributes(shapes.Action, action, address=address, at=action.created_at)
-    return shape | {"fleet_node": node} if node else shape
+    return json_from_attributes(shapes.AuditEntry, action, address=address, at=action.created_at)
 
 
 def worker_json(worker: models.Worker) -> shapes.Worker:
     """Convert a worker's status."""
     leases = {"oldest_lease_at": worker.oldest_at, "overdue_leases": worker.overdue}
-    shape = json_from_attributes(shapes.Worker, worker, **leases)
-    return shape | {"fleet_node": worker.fleet_node} if worker.fleet_node else shape
+    return json_from_attributes(shapes.Worker, worker, **leases)
 
 
 def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:

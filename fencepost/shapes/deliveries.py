@@ -18,7 +18,7 @@ type Error = Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]
 type Headers = list[tuple[str, str]]
 
 
-class Published(TypedDict):
+class PublishedEvent(TypedDict):
     """A committed event."""
 
     id: Id
@@ -28,7 +28,7 @@ class Published(TypedDict):
 class PublishedBatch(TypedDict):
     """The events of a batch, in the order they were sent."""
 
-    events: list[Published]
+    events: list[PublishedEvent]
 
 
 class Delivery(TypedDict):
@@ -121,7 +121,7 @@ class LoggedEvent(TypedDict):
     ]
 
 
-class Row(TypedDict):
+class TrailRow(TypedDict):
     """One row of a delivery's trail: a state change, or a fact that explains one."""
 
     seq: Annotated[int, Meta(ge=1)]
@@ -172,7 +172,7 @@ class Explanation(TypedDict):
 class Trail(TypedDict):
     """A delivery's trail rows, the intervals between them, and its fenced writes."""
 
-    rows: list[Row]
+    rows: list[TrailRow]
     segments: list[Segment]
     fenced: list[FencedWrite]
 
@@ -183,7 +183,7 @@ class Timeline(Trail):
     explanation: Explanation
 
 
-class Answer(TypedDict):
+class StoredResponse(TypedDict):
     """The stored part of a receiver's response."""
 
     status: int
@@ -203,8 +203,10 @@ class Attempt(TypedDict):
     headers: Annotated[Headers, Meta(description="rebuilt, not recorded; see `headers_note`")]
     headers_note: str
     steps: Annotated[dict[str, float], Meta(description="milliseconds of each step")]
-    rows: list[Row]
-    response: Annotated[Answer | None, Meta(description="the stored response; operators only")]
+    rows: list[TrailRow]
+    response: Annotated[
+        StoredResponse | None, Meta(description="the stored response; operators only")
+    ]
     response_fault: Annotated[str | None, Meta(description="why the response cannot be decrypted")]
 
 
@@ -219,7 +221,7 @@ class Payload(TypedDict):
     payload_base64: str
 
 
-class Body(TypedDict):
+class TransformedBody(TypedDict):
     """The result of a transformation, exactly as it is sent."""
 
     content_type: str
@@ -250,7 +252,7 @@ class DeadGroups(TypedDict):
     is_cut: Annotated[bool, Meta(description="whether smaller groups were omitted")]
 
 
-class Found(TypedDict):
+class SearchResult(TypedDict):
     """A search result."""
 
     kind: Annotated[str, Meta(extra_json_schema={"enum": [*SEARCH_KINDS]})]
@@ -260,7 +262,7 @@ class Found(TypedDict):
     at: Moment | None
 
 
-class FoundThings(TypedDict):
+class SearchResults(TypedDict):
     """Search results. Prefix matches are omitted if there is an exact match."""
 
-    data: list[Found]
+    data: list[SearchResult]

@@ -75,7 +75,7 @@ class CatalogueEntry(TypedDict):
     ]
 
 
-class Finding(TypedDict):
+class SchemaMismatch(TypedDict):
     """An event whose payload does not match its type's schema."""
 
     event_id: Id
@@ -88,7 +88,7 @@ class DetailedCatalogueEntry(CatalogueEntry):
 
     example: Any
     schema: Detail | bool | None
-    findings: Annotated[list[Finding], Meta(description="the newest ten mismatches")]
+    findings: Annotated[list[SchemaMismatch], Meta(description="the newest ten mismatches")]
 
 
 class ImportQuery(TypedDict, total=False):
@@ -103,7 +103,7 @@ class ImportQuery(TypedDict, total=False):
     ]
 
 
-class Imported(TypedDict):
+class ImportResult(TypedDict):
     """The names of a file's types, by what its import did or would do."""
 
     added: list[str]

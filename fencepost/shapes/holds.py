@@ -60,20 +60,9 @@ class Holds(TypedDict):
     data: list[Hold]
 
 
-class ChangedHold(Hold):
-    """A hold that was just started or released."""
-
-    unreachable_nodes: Annotated[
-        list[str], Meta(description="the nodes of a fleet that learn of this later")
-    ]
-
-
-class StartedHold(ChangedHold):
+class StartedHold(Hold):
     """A hold, and what may still be sent despite it."""
 
     in_force: Annotated[bool, Meta(description="whether no worker can begin another attempt")]
     in_flight: Annotated[int, Meta(description="requests that had begun, and have not ended")]
-    old_workers: Annotated[
-        list[str], Meta(description="always empty, since every worker obeys holds")
-    ]
     warnings: Annotated[list[str], Meta(description="why it is not in force, and likely typos")]

@@ -10,7 +10,7 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.shapes.common import Id, Moment, TenantOrAll
-from fencepost.shapes.deliveries import Body
+from fencepost.shapes.deliveries import TransformedBody
 from fencepost.shapes.subscriptions import EventTypes, Subscription, SubscriptionName, TrialOutcome
 
 
@@ -23,7 +23,7 @@ class ListenRequest(TypedDict, total=False):
     cursor: Annotated[str, Meta(description="from the previous response; omit to start now")]
 
 
-class HeardEvent(TypedDict):
+class PolledEvent(TypedDict):
     """A new event, as the request that a worker would make of it."""
 
     event_id: Id
@@ -31,7 +31,7 @@ class HeardEvent(TypedDict):
     published_at: Moment
     outcome: TrialOutcome
     message: Annotated[str | None, Meta(description="the condition that was false, or the error")]
-    body: Annotated[Body | None, Meta(description="null unless `outcome` is `sent`")]
+    body: Annotated[TransformedBody | None, Meta(description="null unless `outcome` is `sent`")]
     headers: Annotated[dict[str, str], Meta(description="without timestamp, signature and secrets")]
     header_parts: NotRequired[
         Annotated[dict[str, str], Meta(description="the event's values for header templates")]
@@ -41,7 +41,7 @@ class HeardEvent(TypedDict):
 class PollResult(TypedDict):
     """The next events. If there are none, wait a moment before polling again."""
 
-    data: list[HeardEvent]
+    data: list[PolledEvent]
     cursor: str
     tenant: str | None
     subscription: Subscription | None

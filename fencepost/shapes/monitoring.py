@@ -1,10 +1,9 @@
-"""The shapes of statistics, workers, nodes, keys, the audit log and alerts."""
+"""The shapes of statistics, workers, keys, the audit log and alerts."""
 
 from typing import (
     Annotated,
     Any,
     Literal,
-    NotRequired,
     TypedDict,
 )
 
@@ -12,7 +11,7 @@ from msgspec import Meta
 
 from fencepost.deliveries.filters import AUDIT_OUTCOMES
 from fencepost.health.alerts import AlertKind
-from fencepost.shapes.common import Count, FromNode, Id, Moment
+from fencepost.shapes.common import Count, Id, Moment
 from fencepost.shapes.deliveries import FencedWrite
 
 type Rate = Annotated[float | None, Meta(description="0 to 1; null if there is no data")]
@@ -60,7 +59,7 @@ class Stats(Period, Figures):
     states: Annotated[dict[str, int], Meta(description="current states of those deliveries")]
 
 
-class Step(Figures):
+class StatsStep(Figures):
     """Statistics for one step of a time series."""
 
     at: Annotated[Moment, Meta(description="start of the step")]
@@ -73,10 +72,10 @@ class TimeSeries(Period):
     subscription_id: Id | None
     tenant: str | None
     step_seconds: Annotated[float, Meta(description="step length; the last step is incomplete")]
-    data: list[Step]
+    data: list[StatsStep]
 
 
-class Worker(FromNode):
+class Worker(TypedDict):
     """A worker's last report and current leases."""
 
     worker_id: str
@@ -111,36 +110,6 @@ class Workers(TypedDict):
     fenced: list[FencedDelivery]
 
 
-class NodeProblem(TypedDict):
-    """Something that is wrong with a node."""
-
-    code: Annotated[
-        str, Meta(description="away, slot_lost, stale, move_stalled, no_workers or wal_held")
-    ]
-    detail: str
-    advice: Annotated[str, Meta(description="what to do about it")]
-
-
-class Node(TypedDict):
-    """One database of a fleet. Its figures are null while it is away."""
-
-    name: str
-    role: Literal["owner", "copy"]
-    address: str
-    tenants: Count | None
-    workers: Count | None
-    copy_age_seconds: Annotated[
-        float | None, Meta(description="since its copies were last confirmed; null on the owner")
-    ]
-    problems: Annotated[list[NodeProblem], Meta(description="worst first; empty if it is healthy")]
-
-
-class Nodes(TypedDict):
-    """The nodes of a fleet, the owner first."""
-
-    data: list[Node]
-
-
 class Key(TypedDict):
     """An encryption key's id and role."""
 
@@ -149,7 +118,7 @@ class Key(TypedDict):
     role: Literal["seals", "opens"]
 
 
-class Keyless(TypedDict):
+class MissingKey(TypedDict):
     """Deliveries waiting for a key. Waiting uses no attempts."""
 
     why: Annotated[str, Meta(description="what is missing, and what to do about it")]
@@ -162,10 +131,10 @@ class Keys(TypedDict):
 
     data: list[Key]
     unavailable: Annotated[dict[str, str], Meta(description="AWS KMS errors by setting")]
-    waiting: list[Keyless]
+    waiting: list[MissingKey]
 
 
-class Action(FromNode):
+class AuditEntry(TypedDict):
     """An audit log entry."""
 
     id: int
@@ -191,7 +160,6 @@ class Alert(TypedDict):
     subscription_id: Id | None
     tenant: Annotated[str | None, Meta(description="the subscription's")]
     incident_id: Annotated[Id | None, Meta(description="the incident that it is about, if any")]
-    node: NotRequired[Annotated[str, Meta(description="the node it is about; only in a fleet")]]
     value: Annotated[
         float, Meta(description="last measurement: seconds, bytes, a count or a fraction")
     ]

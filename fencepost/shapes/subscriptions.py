@@ -10,7 +10,7 @@ from msgspec import Meta
 from fencepost.health.incidents import HealthStatus
 from fencepost.shapes.bulk import Reason
 from fencepost.shapes.common import LINE, MAX_LIMIT, EventType, Id, Moment, TenantOrAll
-from fencepost.shapes.deliveries import Body
+from fencepost.shapes.deliveries import TransformedBody
 from fencepost.shapes.queries import Glob
 from fencepost.subscriptions import credentials, headers, options, signing, spec, templates
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
@@ -415,7 +415,7 @@ class Trial(TypedDict):
     published_at: Moment
     outcome: TrialOutcome
     message: Annotated[str | None, Meta(description="the condition that was false, or the error")]
-    body: Annotated[Body | None, Meta(description="null without a transformation")]
+    body: Annotated[TransformedBody | None, Meta(description="null without a transformation")]
 
 
 class Trials(TypedDict):

@@ -30,12 +30,6 @@ type HostName = Annotated[
 ]
 
 
-class OnNode(TypedDict, total=False):
-    """Where a tenant lives in a fleet."""
-
-    node: Annotated[str, Meta(description="only in a fleet; by default the owner")]
-
-
 class TenantChange(Limits, total=False):
     """The settings to change. Null clears one."""
 
@@ -57,13 +51,13 @@ class TenantChange(Limits, total=False):
     ]
 
 
-class NewTenant(TenantChange, OnNode):
+class NewTenant(TenantChange):
     """A request to create a tenant."""
 
     tenant: TenantId
 
 
-class Tenant(OnNode):
+class Tenant(TypedDict):
     """A customer of your application. Its subscriptions share the limits."""
 
     tenant: str

@@ -4,7 +4,6 @@ import re
 from uuid import uuid4
 
 import pytest
-import requests
 
 from fencepost import shapes
 from fencepost.dashboard.access import customers
@@ -15,9 +14,7 @@ from fencepost.operations.subscriptions import CUSTOMER_EDITABLE_FIELDS
 from fencepost.resources import resource_path
 from support import factories
 from support.caller import Caller, address, populate
-from support.dashboard import Api, portal_client, start, stop
-from support.ports import free_port
-from support.programs import PREVIOUS, of_release
+from support.dashboard import Api, portal_client
 
 URL = "https://hooks.example.test/in"
 
@@ -128,21 +125,3 @@ def test_customer_role_is_valid_only_for_a_token_with_a_tenant(app, records, adm
     assert api.post("/tokens", json=wish | {"tenant": "acme"}, status=201)["role"] == "customer"
     assert post(admin, "/settings/tokens", **wish).status_code == 422
     assert post(admin, "/settings/tokens", **wish, tenant="globex").status_code == 201
-
-
-@pytest.mark.slow
-def test_previous_release_lets_a_customer_token_read_but_not_publish(
-    records, environ, db_url, tmp_path
-):
-    bind = f"127.0.0.1:{free_port()}"
-    old = of_release(PREVIOUS, environ(db_url, bind=bind, dashboard_processes=1))
-    process = start(old, tmp_path / "log", f"http://{bind}")
-    try:
-        for role, status in (("customer", 403), ("operator", 202)):
-            headers = {"Authorization": f"Bearer {records.token(role, tenant='acme')}"}
-            answer = requests.get(f"http://{bind}/api/v1/deliveries", headers=headers, timeout=30)
-            assert answer.status_code == 200
-            url = f"http://{bind}/api/v1/events/a.b"
-            assert requests.post(url, json={}, headers=headers, timeout=30).status_code == status
-    finally:
-        stop(process)

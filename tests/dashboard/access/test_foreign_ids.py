@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 MARK = "foreign"
 CLOSED = re.compile(
-    r"\w+ .*/(users|keys|workers|nodes|metrics|password|end-sessions|mail|practice|holds|sources)\b"
+    r"\w+ .*/(users|keys|workers|metrics|password|end-sessions|mail|practice|holds|sources)\b"
     r"|(?!GET)\w+ .*/tenants|.*/tenants/.*/confirm/|(?!GET /api)\w+ .*/event-types"
 )
 PLAIN = {

@@ -84,12 +84,12 @@ def test_a_portal_session_ends_with_the_token_that_made_its_link(app, records):
     assert guest.get("/portal/subscriptions").status_code == 401
 
 
-def test_a_token_of_an_older_version_still_makes_portal_links(app, records):
+def test_a_portal_link_needs_the_scopes_that_it_passes_on_whoever_made_the_token(app, records):
     api = api_of(app, records.token("admin", scopes=["tenants", "replays"]))
     refusal = api.post("/tenants/acme/portal-link", status=403)
     assert "deliveries, subscriptions" in refusal["detail"]
     records.conn.execute("UPDATE webhook_api_tokens SET created_by = NULL")
-    api.post("/tenants/acme/portal-link")
+    api.post("/tenants/acme/portal-link", status=403)
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])

@@ -28,7 +28,7 @@ BLANKED = {
     "webhook_releases": {"message"},
     "webhook_reported_slowdowns": {"since"},
     "webhook_set_aside": {"error"},
-    "webhook_tenants": {"paused_reason", "node", "portal_contacts"},
+    "webhook_tenants": {"paused_reason", "portal_contacts"},
     "webhook_workers": {"worker_id", "node", "trouble"},
 }
 """Before adding a column, check that no statement grants more because of the value put there."""

@@ -196,7 +196,7 @@ def test_sso_user_cannot_be_given_a_password_login_link_or_role(app, log_in, rec
         identities.issue_audited_login_link(conn, id_, actor="cli")
     with pytest.raises(ConflictError), conn.transaction():
         identities.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
-    # What an older release would do.
+    # What is stored allows no such login either.
     assert not password_matches(
         "!", records.value("SELECT min(password_hash) FROM webhook_users WHERE subject = 'u1'")
     )

@@ -66,7 +66,7 @@ def test_every_command_refuses_a_blank_option():
                 status = CliRunner().invoke(alone, [option.opts[0], ""]).exit_code
                 assert status == (0 if option.name in OPTIONS_ALLOWING_BLANK else 2), option.opts
                 tried.add(option.opts[0])
-    assert {"--tenant", "--from", "--filter", "--subscription", "--node"} <= tried
+    assert {"--tenant", "--from", "--filter", "--subscription"} <= tried
 
 
 @pytest.mark.slow

@@ -2,6 +2,8 @@
 
 import inspect
 import os
+import subprocess
+import sys
 from datetime import timedelta
 from uuid import uuid4
 
@@ -11,49 +13,28 @@ from requests.adapters import HTTPAdapter
 
 from fencepost.client import Fencepost, NoAnswerError, resources
 from fencepost.deliveries.retry import RetryPolicy
-from support.dashboard import start, stop
-from support.ports import free_port
 from support.programs import PREVIOUS, of_release
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def old_site(environment, tmp_path_factory):
-    """A dashboard of the release before, on the same database."""
-    folder, address = tmp_path_factory.mktemp("old"), f"127.0.0.1:{free_port()}"
-    environ = of_release(PREVIOUS, {**os.environ, **environment, "FENCEPOST_BIND": address})
-    process = start(environ, folder / "log", f"http://{address}")
-    yield f"http://{address}"
-    stop(process)
-
-
 @pytest.mark.parametrize(
     ("script", "is_answered"),
-    [
-        ("new-lost new", True),
-        ("new-502 new-lost new", True),
-        ("old", True),
-        ("old-lost old", True),
-        ("new-lost old", True),
-        ("new-502 old-lost old", True),
-        ("old-lost new", True),
-        ("old-lost new-lost old-lost", False),
-    ],
+    [("lost 201", True), ("502 lost 201", True), ("lost lost lost", False)],
 )
-def test_a_creating_call_takes_effect_once_whichever_release_answers(
-    site, old_site, role_tokens, owner, monkeypatch, script, is_answered
+def test_a_creating_call_takes_effect_once(
+    site, role_tokens, owner, monkeypatch, script, is_answered
 ):
     steps, send, name = script.split(), HTTPAdapter.send, uuid4().hex
 
     def balance(adapter, request, **options):
-        release, _, fate = steps.pop(0).partition("-")
-        request.url = {"new": site, "old": old_site}[release] + request.path_url
+        fate = steps.pop(0)
         response = send(adapter, request, **options)
+        assert response.status_code == 201
         if fate == "lost":
             response.close()
             raise requests.ConnectionError("the answer was lost")
-        response.status_code = int(fate or response.status_code)
+        response.status_code = int(fate)
         return response
 
     monkeypatch.setattr(HTTPAdapter, "send", balance)
@@ -69,10 +50,21 @@ def test_a_creating_call_takes_effect_once_whichever_release_answers(
     assert owner.execute(count, (name,)).fetchone() == (1,)
 
 
-@pytest.mark.parametrize(("value", "field"), [("true", "Idempotency-Key"), ("0", "idempotent")])
-def test_idempotent_parameter_must_be_true_and_needs_an_idempotency_key(api, value, field):
-    refusal = api.post(f"/tenants?idempotent={value}", json={"tenant": "a"}, status=422)
-    assert refusal["field"] == field
+def test_the_client_of_the_previous_release_creates_and_publishes(site, role_tokens):
+    """It adds ``?idempotent=true`` to each creating call, and leaves out a ``node`` of None."""
+    program = """
+import sys
+from fencepost.client import Fencepost
+
+with Fencepost(*sys.argv[1:]) as client:
+    client.tenants.create("previous", node=None)
+    terms = {"tenant": "previous", "idempotency_key": "once"}
+    first, again = (client.subscriptions.create("a", "https://a.test/", **terms) for _ in "12")
+    assert first == again
+    client.event(client.publish("previous.paid", {}, tenant="previous")["id"])
+"""
+    command = [sys.executable, "-P", "-c", program, site, role_tokens["admin"]]
+    subprocess.run(command, env=of_release(PREVIOUS, os.environ), check=True, timeout=60)
 
 
 def test_every_creating_method_takes_an_idempotency_key():

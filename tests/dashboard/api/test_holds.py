@@ -41,7 +41,7 @@ def test_invalid_event_types_are_a_422_and_start_no_hold(api, types):
 def test_start_response_warns_of_typos(api):
     api.post("/event-types", role="admin", json={"name": "voucher.paid"}, status=201)
     hold = start(api, event_types=["voucher.payd", "voucher.*"])
-    assert (hold["in_force"], hold["old_workers"]) == (True, [])
+    assert hold["in_force"]
     (typo,) = hold["warnings"]
     assert "Did you mean voucher.paid?" in typo
 

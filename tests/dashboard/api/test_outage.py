@@ -132,7 +132,6 @@ def every_request() -> list[tuple[str, str, dict[str, Any]]]:
         ("GET", "/alerts", {}),
         ("GET", "/audit", {}),
         ("GET", "/workers", {}),
-        ("GET", "/nodes", {}),
         ("GET", "/keys", {}),
         ("GET", "/users", {}),
         ("POST", "/users", {"json": {"name": "a", "role": "viewer"}}),

@@ -37,7 +37,7 @@ def test_repeated_tenant_option_is_a_usage_error(fencepost):
     for command in (
         "publish invoice.paid --data {}",
         "subscription add shop http://127.0.0.1:8999/",
-        "token create ci --role admin",
+        "token add ci --role admin",
     ):
         refusal = fencepost.run(*command.split(), "--tenant", "a", "--tenant", "b", status=2)
         assert "--tenant" in refusal.stderr

@@ -173,7 +173,7 @@ def test_the_client_takes_enums_and_lazy_strings(api, site):
 def test_tenants_contacts_can_be_set_before_its_first_event(api, commands):
     contacts = ["ops@acme.example"]
     api.call("PATCH", "/tenants/by-api", json={"contacts": contacts})
-    said = commands.run("tenant", "update", "by-command", "--contact", *contacts)
+    said = commands.run("tenant", "edit", "by-command", "--contact", *contacts)
     assert "is new" in said.stderr
     for tenant in ("by-api", "by-command"):
         assert api.get(f"/tenants/{tenant}")["contacts"] == contacts
