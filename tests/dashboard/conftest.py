@@ -100,7 +100,7 @@ def draft(post: Callable[..., Any]) -> Callable[..., str]:
     def send(client: FlaskClient, things: str = "replays", **scope: object) -> str:
         answer = post(client, f"/{things}", all="1", state="dlq", discarded="0", **scope)
         assert answer.status_code == 303
-        return str(answer.location)
+        return str(answer.location).partition("?")[0]
 
     return send
 
