@@ -20,7 +20,6 @@ from fencepost.errors import (
     SchemaError,
     SettingsError,
     UndecryptableError,
-    WrongNodeError,
 )
 
 if TYPE_CHECKING:
@@ -40,7 +39,6 @@ __all__ = [
     "SchemaError",
     "SettingsError",
     "UndecryptableError",
-    "WrongNodeError",
     "__version__",
     "apublish",
     "configure",

@@ -5,7 +5,6 @@ names. Receivers may rely on those names, so we give advice and leave the body a
 """
 
 import dataclasses
-import json
 import logging
 import sys
 import warnings
@@ -51,9 +50,6 @@ def advice(value: Any, sent: object) -> str | None:  # noqa: ANN401 - of any lib
                 "set serialize_by_alias=True in each model's config,"
                 ' or pass model.model_dump(mode="json", by_alias=True)'
             )
-        elif hasattr(value, "__fields__"):  # a Pydantic 1 model
-            found = _find_renamed(sent, json.loads(value.json(by_alias=True)))
-            fix = "pass json.loads(model.json(by_alias=True))"
         else:
             return None
         if found:

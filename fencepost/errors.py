@@ -69,17 +69,5 @@ class DatabaseUnavailableError(FencepostError):
     """The database is unreachable. Uncommitted work was not applied."""
 
 
-class NodeUnreachableError(DatabaseUnavailableError):
-    """The operation needs a node of the fleet that cannot be reached."""
-
-
 class SchemaError(FencepostError):
     """The database's schema is not the one this version needs; run ``fencepost migrate``."""
-
-
-class WrongNodeError(ConflictError):
-    """The operation must run on another node of the fleet, whose name is ``node``."""
-
-    def __init__(self, node: str, message: str) -> None:
-        super().__init__(message)
-        self.node = node

@@ -63,6 +63,34 @@ _NON_BRACKET_BYTES: Final = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_CHANGE_BY_BRACKET: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class NewEvent:
+    """An event that is about to be published."""
+
+    event_type: str
+    payload: bytes = dataclasses.field(repr=False)
+    content_type: str = JSON_CONTENT_TYPE
+    idempotency_key: str | None = None
+    tenant: str | None = None
+    refs: Mapping[str, str] | None = dataclasses.field(default=None, repr=False, hash=False)
+    subscription: UUID | str | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("event_type", "content_type"):
+            object.__setattr__(self, name, require_str_argument(name, getattr(self, name)))
+        if self.idempotency_key is not None:
+            key = require_str_argument("idempotency_key", id_as_text(self.idempotency_key))
+            object.__setattr__(self, "idempotency_key", key)
+        if not isinstance(self.payload, bytes | bytearray | memoryview):
+            raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
+        if self.tenant is not None:
+            object.__setattr__(self, "tenant", check_tenant_id(self.tenant))
+        if self.refs is not None:  # store a copy of refs, in case the caller reuses the mapping
+            object.__setattr__(self, "refs", check_refs(self.refs))
+        if self.subscription is not None:
+            object.__setattr__(self, "subscription", check_subscription_id(self.subscription))
+
+
 class InvalidJsonError(InvalidInputError):
     """The content type is JSON, but the payload is not valid JSON."""
 
@@ -407,10 +435,8 @@ def _structured_value_to_dict(value: Any) -> object:  # noqa: ANN401 - the value
         return struct
     if isinstance(value, Mapping):
         return dict(value)
-    if hasattr(type(value), "model_dump"):  # a Pydantic 2 model
+    if hasattr(type(value), "model_dump"):  # a Pydantic model
         return pydantic_dumps.dump_model(value)
-    if hasattr(type(value), "__fields__") and hasattr(value, "json"):  # a Pydantic 1 model
-        return json.loads(value.json())
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
 

@@ -229,9 +229,6 @@ class Tenant:
     created_at: datetime | None  # None if the tenant is known only from its events
     removed_at: datetime | None
     erased_at: datetime | None
-    # The tenant's node in a fleet; None on a single database, or when the tenant reads its own
-    # record.
-    node: str | None = None
     contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses that get its notices
     # Names that give the tenant access to the event types whose ``feature`` is one of them.
     features: Sequence[str] = field(default=(), hash=False)
@@ -410,30 +407,11 @@ class BulkAction(ABC):
     started_at: datetime | None
     finished_at: datetime | None
     tenant: str | None = None  # set if a token or session of this tenant drafted the action
-    # In a fleet, the number of eligible deliveries by node.
-    nodes: Mapping[str, int | None] | None = None
-    portions: Mapping[str, BulkAction | None] = field(default_factory=dict)
-    """Not a column: in a fleet, each node's portion of the action, or None if it is unreachable."""
 
     @property
     def is_of_discarded(self) -> bool:
         """Whether it covers deliveries that were discarded."""
         return self.filter.get("discarded") == ["1"]
-
-    @property
-    def nodes_left_out_of_draft(self) -> list[str]:
-        """The nodes that were unreachable when the action was drafted."""
-        return sorted(name for name, count in (self.nodes or {}).items() if count is None)
-
-    @property
-    def unreachable_nodes(self) -> list[str]:
-        """The nodes whose portions could not be read."""
-        return [name for name, portion in self.portions.items() if portion is None]
-
-    @property
-    def states_on_all_nodes(self) -> set[str]:
-        """The states of the action and of its portions on other nodes."""
-        return {self.state, *(portion.state for portion in self.portions.values() if portion)}
 
     @property
     @abstractmethod
@@ -468,8 +446,7 @@ class Replay(BulkAction):
     # The counts ``delivered``, ``failed`` and ``passed_on`` can lag by a second under load.
     delivered: int
     failed: int  # requeued deliveries that are back in the DLQ
-    # Requeued deliveries that another replay took over, that the subscription's filter left out, or
-    # that moved to another node with their tenant.
+    # Requeued deliveries that another replay took over, or that the subscription's filter left out.
     passed_on: int
     first_failures: Sequence[UUID]  # the first few requeued deliveries with a failed attempt
     paused_reason: str | None  # why the replay paused itself; None unless it has
@@ -600,7 +577,6 @@ class Worker:
     fenced_last_hour: int
     fenced_last_day: int
     health: str  # alive, late, silent or stopped
-    fleet_node: str | None = None
 
     @property
     def is_running(self) -> bool:

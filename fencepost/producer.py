@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any, Final, NamedTuple, Protocol, Self
@@ -18,6 +18,7 @@ from fencepost.errors import (
     KeyUnavailableError,
     SettingsError,
 )
+from fencepost.events import NewEvent
 from fencepost.ids import uuid7
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_producer_settings, override_producer_settings
@@ -69,38 +70,6 @@ def configure(
 @cache
 def _producer_of_this_process() -> Producer:
     return Producer.of(load_producer_settings())
-
-
-@dataclass(frozen=True, slots=True)
-class NewEvent:
-    """An event that is about to be published."""
-
-    event_type: str
-    payload: bytes = field(repr=False)
-    content_type: str = events.JSON_CONTENT_TYPE
-    idempotency_key: str | None = None
-    tenant: str | None = None
-    refs: Mapping[str, str] | None = field(default=None, repr=False, hash=False)
-    subscription: UUID | str | None = None
-
-    def __post_init__(self) -> None:
-        for name in ("event_type", "content_type"):
-            object.__setattr__(self, name, events.require_str_argument(name, getattr(self, name)))
-        if self.idempotency_key is not None:
-            key = events.require_str_argument(
-                "idempotency_key", events.id_as_text(self.idempotency_key)
-            )
-            object.__setattr__(self, "idempotency_key", key)
-        if not isinstance(self.payload, bytes | bytearray | memoryview):
-            raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
-        if self.tenant is not None:
-            object.__setattr__(self, "tenant", events.check_tenant_id(self.tenant))
-        if self.refs is not None:  # store a copy of refs, in case the caller reuses the mapping
-            object.__setattr__(self, "refs", events.check_refs(self.refs))
-        if self.subscription is not None:
-            object.__setattr__(
-                self, "subscription", events.check_subscription_id(self.subscription)
-            )
 
 
 make_event: Final[Callable[..., NewEvent]] = NewEvent

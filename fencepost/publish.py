@@ -3,7 +3,7 @@
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from functools import cache
@@ -192,31 +192,6 @@ def publish_event_batch(
     database = connections.database_cache_key(connection)
     producer = _load_keys_and_get_producer(producer, run, database)
     _validate_events(events, producer, run)
-    return _write_events(events, producer, run, trace)
-
-
-BatchWriter = Callable[[AnyConnection, Trace | None], list[Published]]
-"""Writes validated events, given a connection to the same database and their trace."""
-
-
-def validate_event_batch(
-    connection: AnyConnection, events: Sequence[NewEvent], *, producer: Producer
-) -> BatchWriter:
-    """Do the slow half of ``publish_event_batch``, and return the other half."""
-    run = _make_statement_runner(connection, producer)
-    ready = _load_keys_and_get_producer(producer, run, connections.database_cache_key(connection))
-    _validate_events(events, ready, run)
-    return lambda later, trace: _write_events(
-        events, ready, _make_statement_runner(later, ready), trace
-    )
-
-
-def _write_events(
-    events: Sequence[NewEvent],
-    producer: Producer,
-    run: connections.StatementRunner,
-    trace: Trace | None,
-) -> list[Published]:
     use_simple_sql = all(map(_can_use_simple_sql, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
@@ -418,8 +393,6 @@ def _translate_database_errors(producer: Producer) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if wrong_node_error := connections.as_wrong_node_error(error):
-            raise wrong_node_error from error
         match connections.extract_postgres_error(error) or error:
             # An encoding error must come from the tenant: no other text argument may be non-ASCII.
             case UnicodeEncodeError() | PostgresErrorFields("22P05"):

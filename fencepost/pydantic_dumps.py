@@ -15,7 +15,7 @@ _resolve_annotations: Final = lru_cache(maxsize=1024)(get_type_hints)
 
 
 def dump_model(model: Any) -> object:  # noqa: ANN401 - Pydantic is not a dependency
-    """Return the JSON value of a Pydantic 2 model."""
+    """Return the JSON value of a Pydantic model."""
     _load_expired_rows(model)
     return model.model_dump(mode="json")
 
@@ -100,9 +100,8 @@ def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
         return [getattr(value, field.name, None) for field in fields(kind)]
     if not hasattr(kind, "model_dump"):
         return ()
-    # SQLModel also runs on Pydantic 1, which has other names.
-    declared = getattr(kind, "model_fields" if hasattr(kind, "model_fields") else "__fields__", {})
-    names = {name for name, it in declared.items() if not getattr(it, "field_info", it).exclude}
+    declared = getattr(kind, "model_fields", {})
+    names = {name for name, it in declared.items() if not it.exclude}
     if hasattr(value, "_sa_instance_state"):
         load_expired_columns(value, names)
     return [

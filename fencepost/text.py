@@ -6,7 +6,6 @@ import shlex
 import unicodedata
 from contextlib import suppress
 from datetime import UTC, datetime
-from http import HTTPStatus
 from typing import Final
 from urllib.parse import quote
 
@@ -19,14 +18,6 @@ _EMAIL_PATTERN: Final = re.compile(
     r"@[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})+",
     re.ASCII,
 )
-
-# RFC 9110 renamed these, and Python has the new names only from 3.13 on.
-_RENAMED_PHRASES: Final = {
-    413: "Content Too Large",
-    414: "URI Too Long",
-    416: "Range Not Satisfiable",
-    422: "Unprocessable Content",
-}
 
 # Control characters, line and paragraph separators, direction controls and lone surrogates.
 _UNSAFE_CHARACTER_PATTERN: Final = re.compile(
@@ -250,8 +241,3 @@ def format_duration(ms: float) -> str:
     if hours:
         return f"{hours} h {minute:02d} min"
     return f"{minute} min {second:02d} s" if second else f"{minute} min"
-
-
-def reason_phrase(status: int) -> str:
-    """Return the standard phrase of an HTTP status, or raise ValueError if it has none."""
-    return _RENAMED_PHRASES.get(status, HTTPStatus(status).phrase)

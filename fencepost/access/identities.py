@@ -24,7 +24,7 @@ PORTAL_LINKS_SCOPE: Final = "portal-links"
 """The scope of a token that makes portal links, and nothing else."""
 TOKEN_SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
-    "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS_SCOPE,
+    "users", "tokens", "metrics", "tenants", "event-types", "listen", PORTAL_LINKS_SCOPE,
     "incidents", "mail", "sources", "holds",
 )  # fmt: skip
 """The parts of the API that a token can be limited to. Most are a route's first path segment."""

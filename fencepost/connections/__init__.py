@@ -9,7 +9,7 @@ from typing import Final
 import psycopg
 
 from fencepost.connections import on_asyncpg, on_django, on_psycopg, on_psycopg2, on_sqlalchemy
-from fencepost.connections.server_errors import as_wrong_node_error, extract_postgres_error
+from fencepost.connections.server_errors import extract_postgres_error
 from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
@@ -28,7 +28,6 @@ __all__ = [
     "ResultRows",
     "StatementGenerator",
     "StatementRunner",
-    "as_wrong_node_error",
     "connection_string",
     "database_cache_key",
     "extract_postgres_error",

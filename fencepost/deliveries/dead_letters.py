@@ -6,7 +6,6 @@ from datetime import datetime
 from uuid import UUID
 
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
-from fencepost.deliveries.grouping import group_by
 from fencepost.models import ErrorClass
 
 
@@ -70,43 +69,6 @@ class DeadGroups:
     tallies: Sequence[DeadLetterTally] = ()
 
 
-def merge_node_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGroups:
-    """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
-    if len(node_groups) == 1:
-        return node_groups[0]
-    tallies = group_by((tally for each in node_groups for tally in each.tallies), _group_key)
-    by_age = sorted((row for each in node_groups for row in each.rows), key=lambda row: row.last_at)
-    latest = {_group_key(row): row for row in by_age}
-    rows = [_with_totals_from_tallies(row, tallies[key]) for key, row in latest.items()]
-    return DeadGroups(
-        sorted(rows, key=lambda row: (-row.count, _group_key(row)))[:maximum],
-        as_of=min((each.as_of for each in node_groups if each.as_of), default=None),
-        newest=min((each.newest for each in node_groups if each.newest), default=None),
-        is_cut=len(rows) > maximum or any(each.is_cut for each in node_groups),
-    )
-
-
-def _with_totals_from_tallies(group: DeadGroup, tallies: Sequence[DeadLetterTally]) -> DeadGroup:
-    return replace(
-        group,
-        count=sum(tally.count for tally in tallies),
-        first_at=min(tally.first_at for tally in tallies),
-        last_at=max(tally.last_at for tally in tallies),
-    )
-
-
-def merge_dead_letter_counts(
-    node_counts: Sequence[tuple[int, datetime | None]],
-) -> tuple[int, datetime | None]:
-    """Add up dead-letter counts, each paired with when it was taken (None if it is current)."""
-    oldest = min((as_of for _, as_of in node_counts if as_of), default=None)
-    return sum(count for count, _ in node_counts), oldest
-
-
-def _group_key(group: DeadLetterTally | DeadGroup) -> tuple[UUID, str, int]:
-    return group.subscription_id, group.error, group.status
-
-
 @dataclass(frozen=True, slots=True)
 class DeadType:
     """The dead letters of one event type."""
@@ -126,24 +88,3 @@ class DeadTypes:
     rows: Sequence[DeadType]
     newest: int | None = None
     is_cut: bool = False
-
-
-def merge_node_types(parts: Sequence[DeadTypes], maximum: int) -> DeadTypes:
-    """Add up the types of all nodes, and return the largest."""
-    by_type = group_by((row for part in parts for row in part.rows), lambda row: row.event_type)
-    rows = [
-        DeadType(
-            event_type,
-            count=sum(each.count for each in same),
-            first_at=min(each.first_at for each in same),
-            last_at=max(each.last_at for each in same),
-            subs=sorted({sub for each in same for sub in each.subs}),
-            is_replayable=any(each.is_replayable for each in same),
-        )
-        for event_type, same in by_type.items()
-    ]
-    return DeadTypes(
-        sorted(rows, key=lambda row: (-row.count, row.event_type))[:maximum],
-        newest=min((each.newest for each in parts if each.newest), default=None),
-        is_cut=len(rows) > maximum,
-    )

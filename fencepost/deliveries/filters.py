@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, get_args
 from uuid import UUID
 
 from fencepost.deliveries.pagination import KeysetPosition
-from fencepost.deliveries.places import DELIVERY_PLACES, IncidentSpan, Place
+from fencepost.deliveries.places import DELIVERY_PLACES, Place
 from fencepost.deliveries.states import Phase, State
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.errors import InvalidInputError
@@ -63,7 +63,7 @@ class DeliveryFilter:
 
     Some fields are not query parameters. ``ref_hash`` holds the keyed hashes of ``q``, and a match
     on either is enough. With ``as_sent``, ``type`` also matches the ``webhook.…`` names under which
-    test events and notices were sent. ``incident_span`` lets ``incident`` match on every node.
+    test events and notices were sent.
     """
 
     id: tuple[UUID, ...] = ()
@@ -85,7 +85,6 @@ class DeliveryFilter:
     as_sent: bool = False
     replay: UUID | None = None
     incident: UUID | None = None
-    incident_span: IncidentSpan | None = field(default=None, compare=False)
     account: Place | None = None
     worker: str | None = None
     fenced: bool | None = None
@@ -448,7 +447,6 @@ class FilterParameter:
             None if the SQL depends on the value or on other filters: ``store/lists.py`` chooses it.
         needs_scan: no index serves the filter, so a list scans a limited number of rows per page.
         is_for_dlq: the filter is useful in a list of only dead letters.
-        since: the schema revision that workers need in order to run a bulk action with this filter.
     """
 
     name: str
@@ -463,7 +461,6 @@ class FilterParameter:
     needs_scan: bool = False
     is_for_dlq: bool = True
     is_in_portal: bool = False
-    since: str | None = None
 
     @property
     def filter_field_name(self) -> str:
@@ -591,7 +588,6 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             is_repeatable=True,
             needs_scan=True,
             is_in_portal=True,
-            since="0132",
         ),
         FilterParameter(
             "min_attempts",
@@ -686,7 +682,6 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             condition="paused_condition",
             needs_scan=True,
             is_for_dlq=False,
-            since="0132",
         ),
         FilterParameter(
             "counted",

@@ -49,26 +49,13 @@ class HoldEffect:
 
     hold: Hold
     in_flight: int
-    unreachable_nodes: Sequence[str]
     typos: Sequence[str]
-    is_confirmed: bool = True
-
-    @property
-    def in_force(self) -> bool:
-        """Whether no worker anywhere can begin another attempt."""
-        return self.is_confirmed and not self.unreachable_nodes
+    in_force: bool = True
 
     @property
     def warnings(self) -> list[str]:
         """A sentence for each way in which the hold may not do what was meant."""
-        found = list(self.typos)
-        found += [
-            f"Node {name} has not confirmed the hold, and may still be sending."
-            for name in self.unreachable_nodes
-        ]
-        if not self.is_confirmed:
-            found.append(UNCONFIRMED_WARNING)
-        return found
+        return [*self.typos] if self.in_force else [*self.typos, UNCONFIRMED_WARNING]
 
 
 UNCONFIRMED_WARNING: Final = (

@@ -430,25 +430,6 @@ _ALL_REASONS: Final = (
         "fix the cause in the database",
         source=WhereDetected.QUEUE,
     ),
-    _sender_fault(
-        "moving",
-        "the tenant is between nodes",
-        "`fencepost tenant show` says how far its move is",
-        source=WhereDetected.QUEUE,
-        stops=False,
-    ),
-    _sender_fault(
-        "node_behind",
-        "the node waits for an edit that its copies lack",
-        "see `fencepost node list`; `fencepost node add` renews the copies",
-        source=WhereDetected.QUEUE,
-    ),
-    _sender_fault(
-        "workers_too_old",
-        "no running worker knows one of its options",
-        "upgrade a worker, or remove the option",
-        source=WhereDetected.QUEUE,
-    ),
     # Workers send the alerts, so an alert for "no_worker" or "kms_away" arrives only once a worker
     # runs and can reach KMS again. Until then, only Prometheus can page anyone.
     _sender_fault(

@@ -12,7 +12,7 @@ from typing import Final
 
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.subscriptions.options import SendingOptions, follows_endpoint_health
-from fencepost.text import mask_url, reason_phrase
+from fencepost.text import mask_url
 
 DEFAULT_MAX_ATTEMPTS: Final = SendingOptions().max_attempts
 DEFAULT_BACKOFF_BASE: Final = timedelta(seconds=SendingOptions().backoff_base_seconds)
@@ -304,7 +304,7 @@ def _error_class_for_status(status: int) -> ErrorClass:
 def format_status_with_phrase(status: int) -> str:
     """Return a status with its standard phrase, such as ``503 Service Unavailable``."""
     try:
-        return f"{status} {reason_phrase(status)}"
+        return f"{status} {HTTPStatus(status).phrase}"
     except ValueError:
         return f"{status}"
 

@@ -71,7 +71,7 @@ class UnsentScope(NamedTuple):
 class UnsentCounts:
     """The events that had no deliveries yet when counted. See ``shapes.UnsentCounts``.
 
-    Sources and nodes share no snapshot. A row that is relayed during the count may be counted
+    Each source has its own snapshot. A row that is relayed during the count may be counted
     twice, and one of the period that commits after the count is discarded without being counted.
     """
 
@@ -114,15 +114,6 @@ class UnsentPreview:
     sample: Sequence[SampledEvent]
     is_capped: bool
 
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[Self]) -> Self:
-        """Add up several nodes' previews."""
-        return cls(
-            sum((part.by_tenant for part in parts), Counter()),
-            pick_first_and_last(each for part in parts for each in part.sample),
-            any(part.is_capped for part in parts),
-        )
-
 
 def pick_first_and_last(events: Iterable[SampledEvent]) -> list[SampledEvent]:
     """Return the events at both ends of a period, which show whether it is the right one."""
@@ -131,20 +122,18 @@ def pick_first_and_last(events: Iterable[SampledEvent]) -> list[SampledEvent]:
 
 
 class OutsideCount(NamedTuple):
-    """A node's waiting events of a discard's types from before and after its period."""
+    """The waiting events of a discard's types from before and after its period."""
 
     earlier: int
     later: int
     is_capped: bool
 
 
-def describe_outside(counts: Sequence[OutsideCount]) -> Iterator[str]:
+def describe_outside(outside: OutsideCount) -> Iterator[str]:
     """Yield warnings about the waiting events that a discard's period leaves out."""
-    earlier = sum(each.earlier for each in counts)
-    later = sum(each.later for each in counts)
-    for count, side in ((earlier, "before"), (later, "after")):
+    for count, side in ((outside.earlier, "before"), (outside.later, "after")):
         if count:
             events = format_count_with_noun(count, "waiting event")
             yield f"Not covered: {events} of these types, published {side} this period."
-    if any(each.is_capped for each in counts):
+    if outside.is_capped:
         yield "Too many events wait to count all that lie outside this period."

@@ -97,7 +97,6 @@ class Account:
         kind: of an account that is ``apart``, one of ``_KINDS_APART``.
         later: the events that are missing now, if this is the account of a settled incident.
         later_erased: the endpoint's current ``to_close``, if the incident is settled.
-        nodes_away: the nodes that may have its events, and could not be asked.
         expired_before: retention may have deleted events that passed it by before this time.
         is_aged: it may have deleted some of them since, so their fate is no longer known.
         may_grow: an open transaction may still commit events that passed it by.
@@ -117,7 +116,6 @@ class Account:
     staying: int = 0
     later: int = 0
     later_erased: int = 0
-    nodes_away: int = 0
     oldest_at: datetime | None = None
     oldest_paused_at: datetime | None = None
     dated: datetime | None = None
@@ -131,7 +129,7 @@ class Account:
     is_fan_out_behind: bool = False
 
     def __add__(self, other: Account) -> Account:
-        """Add the accounts of several nodes, endpoints or kinds of delivery."""
+        """Add the accounts of several endpoints or kinds of delivery."""
         sums = {}
         for name in (each.name for each in fields(self)):
             ours, theirs = getattr(self, name), getattr(other, name)
@@ -224,7 +222,7 @@ class Account:
     def have_all_arrived(self) -> bool:
         """Whether there is evidence that nothing is missing and nothing was given up."""
         is_cut = any(period.is_cut for period in self.off_periods)
-        is_unknown = self.nodes_away or self.is_aged or self.may_grow or is_cut
+        is_unknown = self.is_aged or self.may_grow or is_cut
         is_lacking = self.has_missing or self.later or self.is_fan_out_behind or is_unknown
         return not (is_lacking or self.given_up_in_words(for_customer=False))
 

@@ -39,7 +39,7 @@ class Tally(NamedTuple):
 
 
 class Breakdown(NamedTuple):
-    """The tallies of all nodes. If it ``is_cut``, the smallest are left out."""
+    """An account's tallies. If it ``is_cut``, the smallest are left out."""
 
     tallies: Sequence[Tally]
     is_cut: bool

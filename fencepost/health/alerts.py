@@ -40,17 +40,6 @@ class AlertKind(StrEnum):
     SOURCE_FAILING = "source.failing"
     SOURCE_BEHIND = "source.behind"
     SOURCE_REFUSED = "source.refused"
-    NODE_AWAY = "node.away"
-    NODE_SLOT_LOST = "node.slot_lost"
-    NODE_STALE = "node.stale"
-    NODE_MOVE_STALLED = "node.move_stalled"
-    NODE_NO_WORKERS = "node.no_workers"
-    NODE_WAL_RETAINED = "node.wal_held"
-
-    @property
-    def is_about_fleet_node(self) -> bool:
-        """Whether the alert is about a node of a fleet. Another node may raise it."""
-        return self.startswith("node.")
 
     @property
     def is_about_source(self) -> bool:
@@ -71,7 +60,7 @@ class ThresholdRule:
         least: the threshold for the measured value.
         opens_after: how long every check must reach the threshold.
         closes_after: how long every check must stay below it.
-        says: message template; the value is ``{count}``, ``{share}``, ``{time}`` or ``{size}``.
+        says: message template; the value is ``{count}``, ``{share}`` or ``{time}``.
         among: the minimum number of attempts for a rate to be meaningful.
     """
 
@@ -144,21 +133,6 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
             LAG_WARNING_SECONDS, _1_MIN, _1_MIN, "Source {note}"
         ),
         AlertKind.SOURCE_REFUSED: ThresholdRule(1, _NO_DELAY, _NO_DELAY, "Source {note}"),
-        # The thresholds of node alerts are in store/fleet/nodes.py. {note} is the node's name.
-        AlertKind.NODE_AWAY: ThresholdRule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
-        AlertKind.NODE_SLOT_LOST: ThresholdRule(
-            0, _1_MIN, _5_MIN, "Node {note} has lost its replication slot and gets no changes"
-        ),
-        AlertKind.NODE_STALE: ThresholdRule(
-            0, _1_MIN, _5_MIN, "The copies on node {note} are {time} old"
-        ),
-        AlertKind.NODE_MOVE_STALLED: ThresholdRule(
-            0, _NO_DELAY, _1_MIN, "Node {note} lists a tenant's move that was interrupted"
-        ),
-        AlertKind.NODE_NO_WORKERS: ThresholdRule(0, _5_MIN, _5_MIN, "Node {note} has no workers"),
-        AlertKind.NODE_WAL_RETAINED: ThresholdRule(
-            0, _5_MIN, _5_MIN, "The owner keeps {size} of WAL for node {note}"
-        ),
     }
 )
 
@@ -177,9 +151,9 @@ MAX_DEAD_LETTERS_COUNTED: Final = 1_000
 
 @dataclass(frozen=True, slots=True)
 class ThresholdBreach:
-    """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
+    """A measurement (seconds, a count or a fraction) that has reached its threshold.
 
-    If it is about a node, source, hold, token or reason, ``subscription_id`` has the id of that.
+    If it is about a source, hold, token or reason, ``subscription_id`` has the id of that.
     ``since`` is when the problem began, if that is known.
     """
 
@@ -237,8 +211,6 @@ class Alert:
     since: datetime
     opened_at: datetime
     closed_at: datetime | None
-    node: str | None = None
-    """The node that the alert is about. None on a single database."""
     tenant: str | None = None
     """The subscription's tenant, which tells apart endpoints that have the same name."""
     is_quiet: bool = False
@@ -261,19 +233,9 @@ class Alert:
             subscription=qualified_subscription_name(
                 self.tenant, self.subscription or "", self.tenant_name
             ),
-            size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
             because=f": {self.note}" if self.note else "",
         )
-        is_local = not (self.kind.is_about_fleet_node or self.kind.is_about_source)
-        is_about_state = self.kind in {
-            AlertKind.SUBSCRIPTION_PAUSED,
-            AlertKind.SUBSCRIPTION_OFF,
-            AlertKind.SENDING_ON_HOLD,
-            AlertKind.TOKEN_EXPIRING,
-        }
-        if self.node and is_local and not is_about_state:
-            text += f" on node {self.node}"
         if doubt := DOUBT_BY_WHOSE.get(self.whose):
             text += f". {doubt}"
         if self.closed_at is None or self.closed_at == self.opened_at:

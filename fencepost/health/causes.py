@@ -144,18 +144,6 @@ def causes_from_tallies(
     return _sum_by_cause(parts)
 
 
-def merge_causes(
-    causes_per_node: Sequence[MostWidespreadCauses], maximum: int
-) -> MostWidespreadCauses:
-    """Add up the causes of several nodes, counting each subscription and host only once."""
-    if len(causes_per_node) == 1:
-        return causes_per_node[0]
-    return MostWidespreadCauses(
-        _sum_by_cause(row for each in causes_per_node for row in each.rows)[:maximum],
-        all(each.is_exact and len(each.rows) < maximum for each in causes_per_node),
-    )
-
-
 def _sum_by_cause(parts: Iterable[FailureCause]) -> list[FailureCause]:
     causes = map(_sum_identical_causes, group_by(parts, _CAUSE).values())
     return sorted(causes, key=lambda each: (-each.subscription_count, each.error, each.status))

@@ -86,7 +86,7 @@ class IncidentSummary(NamedTuple):
 
 
 class SubscriptionHealthFacts(NamedTuple):
-    """What one database knows about a subscription.
+    """What is known about a subscription.
 
     Attributes:
         trouble: its current incident, or else a past one that still makes it degraded.
@@ -142,23 +142,6 @@ class HealthDiagnosis:
         """Whether the subscription counts as paused only because it is turned off."""
         codes = {each.reason.code for each in self.problems}
         return self.health is HealthStatus.PAUSED and codes == {"off"}
-
-    @classmethod
-    def merge_across_nodes(cls, parts: Sequence[HealthDiagnosis]) -> HealthDiagnosis:
-        """Return the worst of a subscription's diagnoses on several nodes, with all problems."""
-        ranked = sorted(parts, key=lambda part: _HEALTH_RANK_WORST_FIRST[part.health])
-        if ranked[0].health is HealthStatus.PAUSED:
-            return ranked[0]
-        return replace(
-            ranked[0],
-            problems=_first_problem_per_reason(each for part in ranked for each in part.problems),
-            failed=sum(part.failed for part in parts),
-            delivered=sum(part.delivered for part in parts),
-            dead=sum(part.dead for part in parts),
-            incident_id=next((part.incident_id for part in ranked if part.incident_id), None),
-            is_down=any(part.is_down for part in parts),
-            whose=Whose.worst(part.whose for part in parts),
-        )
 
     def for_customer(self) -> HealthDiagnosis:
         """Return the diagnosis without workers' messages or details of problems on our side."""
@@ -260,20 +243,30 @@ def diagnose_tenants(
     }
 
 
-def _diagnose_tenant(tenant: Tenant, parts: Sequence[HealthDiagnosis]) -> HealthDiagnosis:
+def _diagnose_tenant(tenant: Tenant, subs: Sequence[HealthDiagnosis]) -> HealthDiagnosis:
     # A tenant counts as paused only if nothing is sent to it. If only some of its subscriptions
     # are paused, those count as degraded.
     if tenant.paused_reason:
         return HealthDiagnosis(HealthStatus.PAUSED, (Problem(REASON_BY_CODE["tenant_paused"]),))
-    if any(part.health is not HealthStatus.PAUSED for part in parts):
-        parts = [
-            replace(part, health=HealthStatus.DEGRADED)
-            if part.health is HealthStatus.PAUSED
-            else part
-            for part in parts
-        ]
-    worst = HealthDiagnosis.merge_across_nodes(parts) if parts else HealthDiagnosis()
-    return replace(worst, is_down=False)
+    if not subs:
+        return HealthDiagnosis()
+    if all(each.health is HealthStatus.PAUSED for each in subs):
+        return replace(subs[0], is_down=False)
+    counted = (
+        replace(each, health=HealthStatus.DEGRADED) if each.health is HealthStatus.PAUSED else each
+        for each in subs
+    )
+    ranked = sorted(counted, key=lambda each: _HEALTH_RANK_WORST_FIRST[each.health])
+    return replace(
+        ranked[0],
+        problems=_first_problem_per_reason(problem for each in ranked for problem in each.problems),
+        failed=sum(each.failed for each in subs),
+        delivered=sum(each.delivered for each in subs),
+        dead=sum(each.dead for each in subs),
+        incident_id=next((each.incident_id for each in ranked if each.incident_id), None),
+        is_down=False,
+        whose=Whose.worst(each.whose for each in subs),
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,16 +24,10 @@ class TypeStreak(NamedTuple):
 
 
 class TypeSample(NamedTuple):
-    """The streaks among one node's newest deliveries, and when each type last arrived."""
+    """The streaks among the newest deliveries, and when each type last arrived."""
 
     streaks: Sequence[TypeStreak]
     arrivals: dict[str, datetime]
-
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[TypeSample]) -> TypeSample:
-        """Join several nodes' samples, keeping each type's latest arrival."""
-        arrivals = sorted(each for part in parts for each in part.arrivals.items())
-        return cls([each for part in parts for each in part.streaks], dict(arrivals))
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple, cast
 from uuid import UUID
 
 from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
-from fencepost.deliveries.places import IncidentSpan
 from fencepost.deliveries.probes import PROBE_INTERVAL
 from fencepost.deliveries.reasons import Whose
 from fencepost.subscriptions.states import ChangeCause, SubscriptionState
@@ -295,11 +294,6 @@ class Incident:
         if self.paused_at:
             return IncidentStage.PAUSED
         return IncidentStage.TOLD if self.told_at else IncidentStage.FAILING
-
-    @property
-    def span(self) -> IncidentSpan:
-        """The columns that select its deliveries."""
-        return IncidentSpan(*(getattr(self, name) for name in IncidentSpan._fields))
 
     @property
     def over_at(self) -> datetime | None:

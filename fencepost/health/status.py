@@ -36,15 +36,13 @@ class ExpiringToken(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class InstallationStatus:
-    """The status of all databases together. A part that was not read is empty.
+    """The status of the installation. A part that was not read is empty.
 
     Attributes:
         workers: the latest heartbeat first, and stopped workers last.
-        unserved: the nodes of a fleet that have no running worker.
     """
 
     workers: Sequence[Worker] = ()
-    unserved: Sequence[str] = ()
     holds: Sequence[Hold] = ()
     routes: Sequence[Route] = ()
     sources: Sequence[Source] = ()

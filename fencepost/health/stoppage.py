@@ -19,7 +19,7 @@ _BURST_TIME: Final = timedelta(minutes=10)
 def find_stoppage(
     status: InstallationStatus, survey: UnhealthySubscriptions, now: datetime
 ) -> Stoppage | None:
-    """Return the first reason of ours for which one database's events wait, or None."""
+    """Return the first reason of ours for which events wait, or None."""
     workers = [
         each
         for each in status.workers

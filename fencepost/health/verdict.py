@@ -42,7 +42,7 @@ class Obstacle(NamedTuple):
         is_urgent: it comes before customers' failures in the first sentence.
     """
 
-    kind: Literal["workers", "node", "hold", "route", "source", "fan-out", "other"]
+    kind: Literal["workers", "hold", "route", "source", "fan-out", "other"]
     title: str
     detail: str
     since: datetime | None = None
@@ -59,9 +59,7 @@ class Verdict:
         hosts: the host of each failing subscription.
         has_delivered: a delivery has succeeded in the last 5 minutes.
         is_filtered: only one tenant or subscription is in view.
-        is_partial: a node is unreachable.
         is_bound: the viewer is bound to a tenant, so ``status`` is empty.
-        unreachable: the nodes that do not answer.
     """
 
     now: datetime
@@ -77,10 +75,8 @@ class Verdict:
     has_backlog: bool = False
     oldest_due_at: datetime | None = None
     is_filtered: bool = False
-    is_partial: bool = False
     lacks_key: bool = False
     is_bound: bool = True
-    unreachable: Sequence[str] = ()
     status: InstallationStatus = field(default_factory=InstallationStatus)
 
     @property
@@ -94,13 +90,9 @@ class Verdict:
             return "Delivering to everyone except"
         if self._failing_count and self._failing_count + self.paused >= self.total:
             return "Deliveries are failing"
-        return self._busy_headline if self.has_delivered or self.is_sending else self._idle_headline
-
-    @property
-    def _busy_headline(self) -> str:
-        if self._failing_count:
-            return "Some deliveries are failing"
-        return "Some figures are missing" if self.is_partial else "Delivering"
+        if self.has_delivered or self.is_sending:
+            return "Some deliveries are failing" if self._failing_count else "Delivering"
+        return self._idle_headline
 
     @property
     def _idle_headline(self) -> str:
@@ -112,7 +104,7 @@ class Verdict:
             return "Deliveries are paused"
         if self._failing_count:
             return "Nothing was delivered in the last 5 minutes"
-        return "Some figures are missing" if self.is_partial else self._quiet_headline
+        return self._quiet_headline
 
     @property
     def _quiet_headline(self) -> str:
@@ -130,7 +122,6 @@ class Verdict:
         """The problems on our side, worst first."""
         return [
             *self._missing_workers(),
-            *self._missing_nodes(),
             *self._holds(),
             *self._outage(),
             *self._stuck_sources(),
@@ -144,22 +135,14 @@ class Verdict:
         return [each for each in self.obstacles if each.is_urgent]
 
     def _missing_workers(self) -> Iterator[Obstacle]:
-        advice = "Events wait, and none is lost. Start one with: fencepost worker."
-        if not (self.status.can_send or self.is_bound or self.is_partial):
-            if self.status.running_workers:
-                detail = "Events wait, and none is lost."
-                yield Obstacle("workers", "Not delivering: no worker can send", detail)
-            else:
-                yield Obstacle("workers", "Not delivering: no worker is running", advice)
-        elif self.status.unserved:
-            nodes = _name_some(f"node {name}" for name in self.status.unserved)
-            yield Obstacle("workers", f"No worker is running for {nodes}", advice)
-
-    def _missing_nodes(self) -> Iterator[Obstacle]:
-        if self.unreachable:
-            nodes = capitalize_first(_name_some(f"node {name}" for name in self.unreachable))
-            detail = "Events there may not be going out, and these figures leave them out."
-            yield Obstacle("node", f"{nodes} cannot be reached", detail)
+        if self.status.can_send or self.is_bound:
+            return
+        detail = "Events wait, and none is lost."
+        if self.status.running_workers:
+            yield Obstacle("workers", "Not delivering: no worker can send", detail)
+        else:
+            advice = f"{detail} Start one with: fencepost worker."
+            yield Obstacle("workers", "Not delivering: no worker is running", advice)
 
     def _holds(self) -> Iterator[Obstacle]:
         title = "Sending is on hold"
@@ -281,7 +264,7 @@ class Verdict:
     def exception(self) -> str:
         """The name or number of the failing subscriptions if all the others work, or else ""."""
         count = self._failing_count
-        is_exact = count == len(self.failing) and not (self.is_partial or self.paused)
+        is_exact = count == len(self.failing) and not self.paused
         is_working = self.has_delivered and not (self.urgent or self.types)
         is_theirs = self.survey.whose is Whose.THEIRS
         if not (is_exact and is_working and is_theirs and 0 < count < self.total):

@@ -217,9 +217,9 @@ class Settings:
         default="logfmt",
     )
     transport: str = declare_setting(
-        read.choice_parser("native", "requests", "curl"),
-        "The HTTP client: `native`, or the slower `requests`. `curl` is another name for `native`",
-        shown="`native`",
+        read.choice_parser("native", "requests"),
+        "The HTTP client: `native`, or the slower `requests`",
+        default="native",
     )
     deadline_seconds: float = declare_setting(
         read.seconds_parser(0.1, 300),
@@ -788,8 +788,6 @@ def _fill_derived_defaults(values: dict[str, Any]) -> None:
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
         values["node_name"] = _sanitized_hostname()
-    if values["transport"] in {None, "curl"}:
-        values["transport"] = "native"
     if values["concurrency"] is None:
         values["concurrency"] = _CONCURRENCY_BY_TRANSPORT[values["transport"]]
     if values["allow_http"] is None:

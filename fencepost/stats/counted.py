@@ -1,11 +1,9 @@
 """A figure on a page, and the subscriptions and times in which it counted something."""
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from heapq import nlargest
-from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
 from uuid import UUID
@@ -98,16 +96,6 @@ class FoundDeliveries(NamedTuple):
 
     ids: frozenset[UUID]
     is_whole: bool
-
-
-def add_up_places(parts: Sequence[list[CountedPlace]]) -> list[CountedPlace]:
-    """Add up the places of several nodes. A tenant that moves leaves its statistics behind."""
-    if len(parts) == 1:
-        return parts[0]
-    totals = Counter[tuple[UUID, datetime, int]]()
-    for sub, since, minutes, total in chain(*parts):
-        totals[sub, since, minutes] += total
-    return [CountedPlace(*place, total) for place, total in totals.items()]
 
 
 def sum_places(places: Iterable[CountedPlace]) -> int:

@@ -19,6 +19,7 @@ from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 # A rollup (one period's statistics) has numbered counters, called cells: one for each kind of
 # duration (measure) and histogram bucket, one for each DLQ reason, and one for each cause of
 # retries. Cell numbers are stored, so never change their meaning; add new numbers at the end.
+# Measure 1000 is taken: stored rollups have cells of it, which nothing reads.
 
 BUCKETS_PER_DURATION_KIND: Final = OVERFLOW_BUCKET + 1
 """A duration is counted in cell ``measure * BUCKETS_PER_DURATION_KIND + bucket``.
@@ -98,14 +99,6 @@ RETRY_CAUSES: Final = 100
 A bucket is that failure's HTTP status or, if it has none, the cell number of its error class.
 Workers before 0.8.0 counted no causes.
 """
-
-FIRST_INTERNAL_EVENT_COUNTER_ID: Final = 1000 * BUCKETS_PER_DURATION_KIND
-"""The first of four cells that count attempts for Fencepost's own alerts and notices.
-
-The cell's offset is 1 for a retry, plus 2 for a success. Only 0.2.0 workers write these cells;
-later workers leave such events out of the rollups.
-"""
-
 
 END_TO_END_DURATION_NAME: Final = "total"
 """The name under which a delivery's end-to-end duration is listed among the timeline segments."""
@@ -200,7 +193,7 @@ class DeliveryMetrics:
 
     @classmethod
     def sum_of(cls, parts: Iterable[DeliveryMetrics]) -> Self:
-        """Return the sum of several periods or nodes."""
+        """Return the sum of several periods."""
         counters = Counter[str]()
         cells = Counter[int]()
         for part in parts:
@@ -326,15 +319,6 @@ class TimeSeries:
 
     whole: DeliveryMetrics
     steps: Sequence[tuple[datetime, DeliveryMetrics]]
-
-    @classmethod
-    def sum_of(cls, parts: Sequence[TimeSeries]) -> Self:
-        """Return the sum of series that have the same steps."""
-        steps = [
-            (step_parts[0][0], DeliveryMetrics.sum_of(figures for _, figures in step_parts))
-            for step_parts in zip(*(part.steps for part in parts), strict=True)
-        ]
-        return cls(DeliveryMetrics.sum_of(part.whole for part in parts), steps)
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,15 +38,6 @@ class BacklogTrend:
         per_minute = recent.backlog_growth / max(1.0, covered / MINUTE)
         return cls(size, _round_to_2_significant_digits(per_minute))
 
-    @classmethod
-    def sum_of(cls, parts: Sequence[BacklogTrend]) -> BacklogTrend:
-        """Return the combined trend of several nodes, whose rollups may lag differently."""
-        return cls(
-            min(sum(part.size for part in parts), MAX_BACKLOG_COUNTED + 1),
-            _round_to_2_significant_digits(sum(part.per_minute for part in parts)),
-            all(part.is_known for part in parts),
-        )
-
     @property
     def is_size_capped(self) -> bool:
         """Whether the count hit its limit, so that ``size`` is only a lower bound."""

@@ -152,14 +152,6 @@ n.paused_reason IS NOT NULL
   WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
   ORDER BY d.next_attempt_at LIMIT 1) IS TRUE
 
--- name: is_tracked_by_this_node
--- Whether this database raises the alerts of subscription s.
--- In a fleet, only its tenant's node does, or the owner if it has no tenant. During a move no node does.
-coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.tenant),
-         coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant),
-                  (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
-         IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
-
 -- name: has_dead_letters(until)
 -- Whether an event has died since incident i began, and is still a dead letter.
 ((SELECT true FROM webhook_deliveries d
@@ -298,3 +290,7 @@ ARRAY(SELECT unnest(n.contacts) UNION SELECT c.value FROM jsonb_each_text(n.port
 -- Only workers need the mail server's setting. The latest ones count, even while they are all down.
 EXISTS (SELECT FROM webhook_workers w
          WHERE w.sends_mail AND w.beat_at > (SELECT max(beat_at) FROM webhook_workers) - interval '1 minute')
+
+-- name: is_release_served
+-- True, or an error once a later release has migrated the schema. The module gives its `revision`.
+fencepost_require_served('{revision}')

@@ -14,7 +14,6 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
 
-from fencepost.connections import as_wrong_node_error
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
 from fencepost.store.encodings import register_replacing_dumpers, unstorable_text_error
 from fencepost.store.pooling import is_transaction_pooled, server_pid
@@ -342,7 +341,7 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
         statements.append(sql.SQL("CREATE ROLE {} LOGIN").format(login))
         remedy = (
             "Unless you can connect directly, use a new login for this command. Give it a password,"
-            " after you have run this on every node as an administrator"
+            " after you have run this as an administrator"
         )
         wrong_settings = list(wanted)
     statements.append(sql.SQL("GRANT {} TO {}").format(sql.Identifier(wanted["role"]), login))
@@ -372,11 +371,11 @@ def _is_session_setting_acceptable(name: str, setting: str, wanted: str) -> bool
 
 @contextmanager
 def translate_database_errors() -> Iterator[None]:
-    """Translate outages, pool timeouts, and wrong-node and encoding errors into our exceptions."""
+    """Translate outages, pool timeouts and encoding errors into our exceptions."""
     try:
         yield
     except psycopg.Error as error:
-        if translated := as_wrong_node_error(error) or unstorable_text_error(error):
+        if translated := unstorable_text_error(error):
             raise translated from error
         if is_database_outage(error):
             text = _TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_ERROR_REPLACEMENT, str(error))

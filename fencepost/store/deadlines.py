@@ -5,10 +5,7 @@ A statement timeout is enforced by the server, so it cannot end the wait for a f
 
 import os
 import socket
-import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import psycopg
@@ -21,30 +18,3 @@ def abort_connection(conn: Connection[Any]) -> None:
         # If the connection has just been closed, its descriptor may already be another socket's.
         if not conn.closed:
             duplicate.shutdown(socket.SHUT_RDWR)
-
-
-@contextmanager
-def deadline(seconds: float, abort: Callable[[], object]) -> Iterator[None]:
-    """Call ``abort`` from another thread if the block takes too long, but never after its end."""
-    timer = threading.Timer(seconds, abort)
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
-        timer.join()
-
-
-def run_in_thread[T](work: Callable[[], T], *, name: str | None = None) -> Future[T]:
-    """Start ``work`` in a thread that, unlike an executor's, does not keep the process alive."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - raised where the result is read
-            future.set_exception(error)
-
-    threading.Thread(target=run, name=name, daemon=True).start()
-    return future

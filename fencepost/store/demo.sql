@@ -10,8 +10,8 @@ SELECT fencepost_now(),
        greatest(fencepost_now() - %(length)s, (SELECT e.created_at FROM webhook_events e ORDER BY e.id DESC LIMIT 1))
 
 -- name: allow_inserting_finished_deliveries
--- Turn on fencepost.moving, as a tenant move does, so that deliveries can be inserted in a finished state.
-SELECT set_config('fencepost.moving', 'on', true)
+-- With this setting, the trigger that guards the states lets the owner insert deliveries in a finished state.
+SELECT set_config('fencepost.demo', 'on', true)
 
 -- name: copy_events
 COPY webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at, tenant) FROM STDIN

@@ -175,8 +175,7 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
     if scope.q is not None or scope.ref_hash:
         yield _search_text_condition(scope)
     if scope.incident or scope.account:
-        params = account_conditions.incident_params(scope.incident, scope.incident_span)
-        yield _account_condition(scope), params
+        yield _account_condition(scope), {"f_incident": scope.incident}
     if scope.fenced is not None:
         condition = _SQL.has_fenced_write if scope.fenced else _SQL.has_no_fenced_write
         yield sql.SQL(condition), {}
@@ -191,11 +190,7 @@ def _account_condition(scope: DeliveryFilter) -> sql.Composable:
     sub = scope.sub[0] if len(scope.sub) == 1 else None
     is_indexed = bool(scope.id or (scope.state and one_index_covers_states(scope.state)))
     return account_conditions.list_condition(
-        scope.incident,
-        sub,
-        scope.account,
-        is_indexed=is_indexed,
-        has_span=bool(scope.incident_span),
+        scope.incident, sub, scope.account, is_indexed=is_indexed
     )
 
 

@@ -100,10 +100,6 @@ class InstallationConventions:
             return event_type
         return FENCEPOST_EVENT_PREFIX_PATTERN.sub(WHITE_LABEL_EVENT_PREFIX, event_type)
 
-    def prefixed_header_name(self, name: str) -> str:
-        """Replace ``Fencepost-`` in a header's name with the installation's prefix."""
-        return self.header_prefix + name.removeprefix(DEFAULT_HEADER_PREFIX)
-
     def event_type_as_sent(self, event_type: str, *, to_tenant: bool) -> str:
         """Return the event type to send in a request. Alerts to the operator are not renamed."""
         test_event_type = events.type_test_event_is_sent_as(event_type)

@@ -305,8 +305,6 @@ class OptionDefinition:
         unless: that setting does not apply to a subscription that sets one of these options.
         not_for_chat: nor to chat services and the operator's alerts, whose receivers were not
             built for this installation.
-        since: the migration that added it, if the previous release lacks it. Older workers skip a
-            subscription that sets it to anything but the default.
     """
 
     kind: OptionType
@@ -318,7 +316,6 @@ class OptionDefinition:
     has_setting: bool = False
     unless: tuple[str, ...] = ()
     not_for_chat: bool = False
-    since: str | None = None
     name: str = ""
     default: Any = None
 
@@ -516,16 +513,6 @@ def _collect_declared_options() -> dict[str, OptionDefinition]:
 
 
 OPTIONS_BY_NAME: Final[Mapping[str, OptionDefinition]] = _collect_declared_options()
-
-
-def required_worker_revision(options: SubscriptionOptions) -> str | None:
-    """Return the revision that a worker needs for these options, or None if any worker will do."""
-    revisions = [
-        option.since
-        for name, option in OPTIONS_BY_NAME.items()
-        if option.since and getattr(options, name) != option.default
-    ]
-    return max(revisions, default=None)
 
 
 def follows_endpoint_health(retry_preset: object) -> bool:

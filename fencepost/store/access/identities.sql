@@ -49,19 +49,19 @@ RETURNING {user_columns}
 id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant, created_by
 
 -- name: create_token
-INSERT INTO {tokens} (id, name, secret_hash, role, scopes, expires_at, tenant, created_by, parent_id)
+INSERT INTO {tokens} (id, name, credential_hash, role, scopes, expires_at, tenant, created_by, parent_id)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s,
         least(fencepost_now() + %(life)s, %(ends_by)s), %(tenant)s, %(actor)s, %(parent_id)s)
 RETURNING {token_columns}
 
 -- name: add_given_token
-INSERT INTO {tokens} (id, name, secret_hash, role, created_by)
+INSERT INTO {tokens} (id, name, credential_hash, role, created_by)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, 'admin', %(actor)s)
-ON CONFLICT (secret_hash) DO NOTHING
+ON CONFLICT (credential_hash) DO NOTHING
 RETURNING {token_columns}
 
 -- name: find_given_token
-SELECT {token_columns} FROM {tokens} WHERE secret_hash = %(secret_hash)s
+SELECT {token_columns} FROM {tokens} WHERE credential_hash = %(secret_hash)s
 
 -- name: lock_token
 -- Lock a token while it creates a child token.
@@ -91,7 +91,8 @@ t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT {token_columns}
       FROM {tokens} k CROSS JOIN t
-     WHERE k.secret_hash IN (%(secret_hash)s, %(customer_hash)s)
+     WHERE k.credential_hash IN (%(secret_hash)s, %(customer_hash)s)
+       AND {is_release_served}
        AND (%(id)s::uuid IS NULL OR k.id = %(id)s)   -- the text of a given token has no id
        AND k.revoked_at IS NULL AND (k.expires_at IS NULL OR k.expires_at > t.now)
 ),
@@ -126,10 +127,10 @@ UPDATE webhook_tenants
 -- name: make_portal_link
 WITH expired AS (
     DELETE FROM webhook_tenant_sessions
-     WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now()
+     WHERE credential_hash IN (SELECT credential_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now()
                            ORDER BY expires_at LIMIT 100 FOR UPDATE SKIP LOCKED)
 )
-INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by,
+INSERT INTO webhook_tenant_sessions (credential_hash, tenant, role, expires_at, session_life, ends_by,
                                      host_user, host_user_name, host_user_email, tenant_name, return_url)
 VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s),
         %(session_life)s, %(ends_by)s,

@@ -14,14 +14,14 @@ SELECT {user_columns} FROM webhook_users u
 -- name: make_login_link_token
 -- Delete the user's earlier login links, so that only the newest link is valid.
 WITH older AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s)
-INSERT INTO webhook_login_links (token_hash, user_id, expires_at)
+INSERT INTO webhook_login_links (credential_hash, user_id, expires_at)
 VALUES (%(token_hash)s, %(user_id)s, fencepost_now() + %(life)s)
 
 -- name: redeem_login_link
 -- Deleting the link makes it single-use.
 WITH used AS (
     DELETE FROM webhook_login_links l
-     WHERE l.token_hash = %(token_hash)s
+     WHERE l.credential_hash = %(token_hash)s
     RETURNING l.user_id, l.expires_at
 )
 SELECT {user_columns}
@@ -65,7 +65,7 @@ DELETE FROM webhook_login_failures WHERE last_at <= fencepost_now() - %(memory)s
 s.last_seen_at > t.now - %(idle)s AND s.created_at > t.now - %(longest)s AND u.disabled_at IS NULL
 
 -- name: open_session
-INSERT INTO webhook_sessions (token_hash, user_id, address, agent, by_link)
+INSERT INTO webhook_sessions (credential_hash, user_id, address, agent, by_link)
 VALUES (%(token_hash)s, %(user_id)s, %(address)s, %(agent)s, %(by_link)s)
 
 -- name: read_session
@@ -73,37 +73,37 @@ VALUES (%(token_hash)s, %(user_id)s, %(address)s, %(agent)s, %(by_link)s)
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
-    SELECT s.token_hash, s.last_seen_at, {user_columns}
+    SELECT s.credential_hash, s.last_seen_at, {user_columns}
       FROM webhook_sessions s
      CROSS JOIN t
       JOIN webhook_users u ON u.id = s.user_id
-     WHERE s.token_hash = %(token_hash)s AND {is_session_valid}
+     WHERE s.credential_hash = %(token_hash)s AND {is_session_valid} AND {is_release_served}
 ),
 seen AS (
     UPDATE webhook_sessions s SET last_seen_at = t.now
       FROM found f CROSS JOIN t
-     WHERE s.token_hash = f.token_hash AND f.last_seen_at < t.now - interval '1 minute'
+     WHERE s.credential_hash = f.credential_hash AND f.last_seen_at < t.now - interval '1 minute'
 )
 SELECT u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer FROM found u
 
 -- name: query_valid_token_hashes
 -- Return the hashes of the sessions and bound tokens that are still valid.
 -- Unlike read_session, leave last_seen_at unchanged.
-SELECT s.token_hash
+SELECT s.credential_hash
   FROM webhook_sessions s
  CROSS JOIN {now_subquery} t
   JOIN webhook_users u ON u.id = s.user_id
- WHERE s.token_hash = ANY (%(token_hashes)s) AND {is_session_valid}
+ WHERE s.credential_hash = ANY (%(token_hashes)s) AND {is_session_valid}
 UNION ALL
-SELECT token_hash FROM webhook_tenant_sessions
- WHERE token_hash = ANY (%(token_hashes)s) AND expires_at > fencepost_now()
+SELECT credential_hash FROM webhook_tenant_sessions
+ WHERE credential_hash = ANY (%(token_hashes)s) AND expires_at > fencepost_now()
 UNION ALL
-SELECT secret_hash FROM webhook_tenant_tokens
- WHERE secret_hash = ANY (%(token_hashes)s) AND revoked_at IS NULL
+SELECT credential_hash FROM webhook_tenant_tokens
+ WHERE credential_hash = ANY (%(token_hashes)s) AND revoked_at IS NULL
    AND (expires_at IS NULL OR expires_at > fencepost_now())
 
 -- name: list_sessions
-SELECT s.id, s.address, s.agent, s.by_link, s.created_at, s.last_seen_at, s.token_hash = %(current)s AS is_current
+SELECT s.id, s.address, s.agent, s.by_link, s.created_at, s.last_seen_at, s.credential_hash = %(current)s AS is_current
   FROM webhook_sessions s
  CROSS JOIN {now_subquery} t
   JOIN webhook_users u ON u.id = s.user_id
@@ -117,7 +117,7 @@ RETURNING u.name
 
 -- name: end_own_session
 DELETE FROM webhook_sessions s USING webhook_users u
- WHERE s.token_hash = %(token_hash)s AND u.id = s.user_id
+ WHERE s.credential_hash = %(token_hash)s AND u.id = s.user_id
 RETURNING u.id, u.name
 
 -- name: delete_sessions_and_links
@@ -125,7 +125,7 @@ RETURNING u.id, u.name
 WITH links AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s),
 ended AS (
     DELETE FROM webhook_sessions
-     WHERE user_id = %(user_id)s AND token_hash IS DISTINCT FROM %(but)s
+     WHERE user_id = %(user_id)s AND credential_hash IS DISTINCT FROM %(but)s
     RETURNING 1
 )
 SELECT count(*) FROM ended
@@ -150,18 +150,19 @@ host_user_email AS user_email,
 
 -- name: find_usable_portal_link
 SELECT id FROM webhook_tenant_sessions
- WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
+ WHERE credential_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
 
 -- name: redeem_portal_link
 UPDATE webhook_tenant_sessions
-   SET token_hash = %(token_hash)s, link_hash = token_hash,
+   SET credential_hash = %(token_hash)s, link_hash = credential_hash,
        opened_at = fencepost_now(), expires_at = least(fencepost_now() + session_life, ends_by)
- WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
+ WHERE credential_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
 RETURNING {guest_columns}
 
 -- name: read_guest_session
 SELECT {guest_columns} FROM webhook_tenant_sessions
- WHERE token_hash = %(token_hash)s AND opened_at IS NOT NULL AND expires_at > fencepost_now()
+ WHERE credential_hash = %(token_hash)s AND opened_at IS NOT NULL AND expires_at > fencepost_now()
+   AND {is_release_served}
 
 -- name: end_guest_session
-DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING {guest_columns}
+DELETE FROM webhook_tenant_sessions WHERE credential_hash = %(token_hash)s RETURNING {guest_columns}

@@ -2,10 +2,8 @@
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from heapq import nlargest
-from operator import attrgetter
 from typing import Any, Final
 
 from psycopg import Connection
@@ -22,13 +20,6 @@ from fencepost.catalogue.entries import (
 )
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import EVENT_TYPE_PATTERN, MAX_EVENT_TYPE_LENGTH
-from fencepost.store.each_node import (
-    EachNodeReader,
-    latest_time,
-    merge_node_mappings,
-    sequential_node_reader,
-    sum_capped_counts,
-)
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.events import list_payload_check_failures
 from fencepost.store.queries import encode_text_array, load_named_statements
@@ -84,59 +75,14 @@ def list_catalogue_entries(
     ).fetchall()
 
 
-def merge_node_catalogues(
-    parts: Sequence[Sequence[EventTypeWithUsage]],
-) -> list[EventTypeWithUsage]:
-    """Merge the nodes' ``list_catalogue_entries``. Descriptions come from the first node."""
-    described = {entry.name for entry in parts[0] if entry.described}
-    entries = merge_node_mappings(
-        _merge_usage_across_nodes, ({entry.name: entry for entry in part} for part in parts)
-    )
-    uncatalogued = [
-        EventTypeWithUsage(name, described=False, last_published_at=entry.last_published_at)
-        for name, entry in entries.items()
-        if name not in described and entry.last_published_at
-    ]
-    newest = nlargest(
-        MAX_SCHEMA_MISMATCHES_COUNTED, uncatalogued, key=attrgetter("last_published_at")
-    )
-    catalogued = [entry for name, entry in entries.items() if name in described]
-    return catalogued + sorted(newest, key=attrgetter("name"))
-
-
-def _merge_usage_across_nodes(node_entries: Sequence[EventTypeWithUsage]) -> EventTypeWithUsage:
-    return replace(
-        node_entries[0],
-        last_published_at=latest_time(each.last_published_at for each in node_entries),
-        mismatches=sum_capped_counts(
-            (each.mismatches for each in node_entries), MAX_SCHEMA_MISMATCHES_COUNTED
-        ),
-    )
-
-
-def get_catalogue_entry(
-    conn: Connection[Any], name: str, nodes: EachNodeReader | None = None
-) -> EventTypeWithUsage:
-    """Return a catalogued or published type with all details, or raise NotFoundError.
-
-    In a fleet, its events are counted on all ``nodes``.
-    """
-    if not re.fullmatch(EVENT_TYPE_PATTERN, name):
+def get_catalogue_entry(conn: Connection[Any], name: str) -> EventTypeWithUsage:
+    """Return a catalogued or published type with all details, or raise NotFoundError."""
+    entries = list_catalogue_entries(conn, name) if re.fullmatch(EVENT_TYPE_PATTERN, name) else []
+    if not entries:
         raise _unknown_type_error(name)
-    parts = (nodes or sequential_node_reader(conn))(
-        lambda node: (
-            list_catalogue_entries(node, name),
-            list_payload_check_failures(node, name, limit=_MAX_SCHEMA_MISMATCHES_LISTED),
-        )
-    )
-    if not (merged := merge_node_catalogues([entries for entries, _ in parts])):
-        raise _unknown_type_error(name)
-    findings = {
-        finding.event_id: finding for _, node_findings in parts for finding in node_findings
-    }
-    (event_type,) = get_event_types_by_name(conn, [name]) or [EventType(name)]
-    newest = [findings[id_] for id_ in nlargest(_MAX_SCHEMA_MISMATCHES_LISTED, findings)]
-    return replace(merged[0], example=event_type.example, schema=event_type.schema, findings=newest)
+    findings = list_payload_check_failures(conn, name, limit=_MAX_SCHEMA_MISMATCHES_LISTED)
+    (stored,) = get_event_types_by_name(conn, [name]) or [EventType(name)]
+    return replace(entries[0], example=stored.example, schema=stored.schema, findings=findings)
 
 
 def add_event_type(

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Any
 
 import psycopg
 from psycopg import Connection
@@ -13,13 +13,10 @@ from fencepost.encryption.kms import KeyPurpose, StoredWrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError
 from fencepost.settings import Settings
 from fencepost.store.connections import DatabaseRole, connect, translate_database_errors
-from fencepost.store.fleet import Node, read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_value
 
 _SQL = load_named_statements("configuration/keys.sql")
-
-_REPLICATION_TIMEOUT_SECONDS: Final = 5.0
 
 
 def is_rotation_complete(conn: Connection[Any], key_id: str) -> bool:
@@ -57,32 +54,23 @@ class DatabaseKeyStore:
     def add(self, purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
         """Add a key. Return False if another process has added a key with the same number.
 
-        In a fleet the key is stored on the owner, and this waits until it is replicated here.
-
         Raises:
             DatabaseUnavailableError: the database is unreachable or read-only.
             KeyUnavailableError: this instance is read-only.
         """
         if self._is_read_only:
             raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
-        with self._open_connection() as conn:
-            fleet = read_fleet(conn)
-            if not fleet or fleet.connected_node.is_owner:
-                return _add_wrapped_key(conn, purpose, key)
-            with self._open_connection(fleet.owner) as owner:
-                is_added = _add_wrapped_key(owner, purpose, key)
-                mark = write_replication_mark(owner) or 0
-            if not wait_for_replication(conn, mark, seconds=_REPLICATION_TIMEOUT_SECONDS):
-                raise DatabaseUnavailableError("the owner's new key has not reached this node yet")
-            return is_added
+        with self._open_connection() as conn, conn.transaction():
+            # Other transactions will commit data sealed with this key, so it must survive a crash.
+            conn.execute("SET LOCAL synchronous_commit = on")
+            params = {"purpose": purpose, **asdict(key)}
+            return conn.execute(_SQL.add_wrapped_key, params).rowcount == 1
 
     @contextmanager
-    def _open_connection(self, node: Node | None = None) -> Iterator[Connection[Any]]:
-        if self._settings.database_url is None:
-            raise DatabaseUnavailableError("there is no database yet")
+    def _open_connection(self) -> Iterator[Connection[Any]]:
         url = self._settings.database_url
-        if node:
-            url = node.url(url)
+        if url is None:
+            raise DatabaseUnavailableError("there is no database yet")
         connection = connect(
             url, role=self._role, schema=self._settings.schema, name="fencepost keys"
         )
@@ -91,10 +79,3 @@ class DatabaseKeyStore:
                 yield conn
             except psycopg.errors.ReadOnlySqlTransaction as error:
                 raise DatabaseUnavailableError("the database is read-only right now") from error
-
-
-def _add_wrapped_key(conn: Connection[Any], purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
-    with conn.transaction():
-        # Other transactions will commit data sealed with this key, so the key must survive a crash.
-        conn.execute("SET LOCAL synchronous_commit = on")
-        return conn.execute(_SQL.add_wrapped_key, {"purpose": purpose, **asdict(key)}).rowcount == 1

@@ -52,7 +52,6 @@ class SealedDataKind:
         key_id_of: overrides ``Keyring.key_id_of_blob``.
         first: a value that sorts before every id, where reading in batches starts.
         is_optional: reports omit this kind if it has no rows.
-        is_copied: the table is replicated in a fleet, so only the owner may change it.
         first_part: a value that sorts before every part.
     """
 
@@ -64,7 +63,6 @@ class SealedDataKind:
     key_id_of: Callable[[bytes], str] | None = None
     first: UUID | str = _LOWEST_UUID
     is_optional: bool = False
-    is_copied: bool = False
     first_part: int | str = 0
 
 
@@ -125,21 +123,18 @@ REWRAPPABLE_DATA_KINDS: Final = (
         _ENDPOINT_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_subscriptions", "endpoint_sealed"),
         lambda row: ("endpoint", str(row.id)),
-        is_copied=True,
     ),
     SealedDataKind(
         "headers",
         _ENDPOINT_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_subscriptions", "headers_sealed"),
         lambda row: ("headers", str(row.id)),
-        is_copied=True,
     ),
     SealedDataKind(
         "OAuth2 clients",
         _ENDPOINT_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_subscriptions", "oauth2_sealed"),
         lambda row: ("oauth2", str(row.id)),
-        is_copied=True,
         is_optional=True,
     ),
     SealedDataKind(
@@ -147,7 +142,6 @@ REWRAPPABLE_DATA_KINDS: Final = (
         _ENDPOINT_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_subscriptions", "certificate_sealed"),
         lambda row: ("certificate", str(row.id)),
-        is_copied=True,
         is_optional=True,
     ),
     SealedDataKind(
@@ -155,7 +149,6 @@ REWRAPPABLE_DATA_KINDS: Final = (
         _ENDPOINT_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_signing_secrets", "sealed", part="subscription_id"),
         lambda row: ("signing-secret", str(row.part), str(row.id)),
-        is_copied=True,
     ),
     SealedDataKind(
         "source URLs",

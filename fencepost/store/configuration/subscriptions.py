@@ -38,14 +38,12 @@ from fencepost.store.history.audit import (
 from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.store.schema import head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, OAuth2Client
 from fencepost.subscriptions.options import (
     MAX_SUBSCRIPTION_NAME_LENGTH,
     SubscriptionOptions,
-    required_worker_revision,
 )
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
@@ -83,7 +81,6 @@ def add_subscription(
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
     params = {
-        "needs_revision": required_worker_revision(spec.terms),
         **ids,
         **_options_as_sql_params(spec.terms),
         **secrets.seal_url(endpoint_keyring, ids["id"], spec.endpoint),
@@ -149,22 +146,6 @@ def list_active_and_stopped_ids(
 def count_recent_test_events(conn: Connection[Any], tenant: str) -> int:
     """Count the test events that a tenant, rather than an operator, sent in the last minute."""
     return cast("int", fetch_value(conn, _SQL.count_recent_test_events, {"tenant": tenant}))
-
-
-def check_url_change_allowed(conn: Connection[Any], subscription_id: UUID) -> bool:
-    """Check that a customer may change a URL. Return whether the subscription once had no tenant.
-
-    Raises ConflictError while deliveries from before the subscription had its tenant are
-    unfinished. The connection must not be bound to a tenant.
-    """
-    has_earlier = fetch_value(
-        conn, _SQL.has_unfinished_deliveries_without_tenant, {"id": subscription_id}
-    )
-    if has_earlier:
-        raise ConflictError(
-            "The url cannot be changed yet. Try again later, or ask an operator to change it."
-        )
-    return has_earlier is not None
 
 
 def get_subscription(
@@ -295,9 +276,7 @@ def update_subscription(
         oauth2 = secrets.restore_masked_oauth2(conn, endpoint_keyring, subscription_id, oauth2)
     params = {
         "id": subscription_id,
-        "revision": head_revision(),
         "former_signatures": _updated_former_signatures(previous, scheme),
-        "needs_revision": required_worker_revision(change.terms),
         **_options_as_sql_params(change.terms),
         **secrets.seal_url(endpoint_keyring, subscription_id, change.endpoint),
         **secrets.seal_headers(endpoint_keyring, subscription_id, headers),

@@ -19,12 +19,12 @@ added AS (
     INSERT INTO webhook_subscriptions
            (id, {option_columns}, event_type_patterns, endpoint_sealed, endpoint_origin,
             endpoint_masked, headers_sealed, header_names,
-            oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed, needs_revision,
+            oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed,
             created_at, updated_at)
     SELECT %(id)s, {option_placeholders}, %(event_type_patterns)s, %(endpoint_sealed)s,
            %(endpoint_origin)s, %(endpoint_masked)s,
            %(headers_sealed)s, %(header_names)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
-           %(certificate_expires_at)s, %(certificate_sealed)s, %(needs_revision)s, t.now, t.now
+           %(certificate_expires_at)s, %(certificate_sealed)s, t.now, t.now
       FROM t
     RETURNING {subscription_columns}
 ),
@@ -70,15 +70,6 @@ SELECT count(*)
   FROM (SELECT * FROM webhook_operator_actions WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1000) a
  WHERE action = 'subscription.test' AND outcome = 'done' AND created_at > fencepost_now() - interval '1 minute'
 
--- name: has_unfinished_deliveries_without_tenant
--- Whether the subscription has unfinished deliveries from before it had a tenant,
--- as the trigger function webhook_refuse_redirect checks.
--- Returns no row if the subscription always had its tenant.
-SELECT EXISTS (SELECT FROM webhook_deliveries d
-                WHERE d.subscription_id = s.id AND d.tenant IS NULL
-                  AND (d.worker_id IS NOT NULL OR ({is_waiting})))
-  FROM webhook_subscriptions s WHERE s.id = %(id)s AND s.tenant_since IS NOT NULL
-
 -- name: list_possible_duplicates
 SELECT id FROM webhook_subscriptions
  WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL AND {of_tenant}
@@ -116,9 +107,6 @@ UPDATE webhook_subscriptions
                                      ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
        former_signatures = %(former_signatures)s,
-       -- Keep a needs_revision above the newest revision that this code knows:
-       -- a newer version set it, for an option that this statement does not touch.
-       needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND removed_at IS NULL                              -- guard: not removed

@@ -28,7 +28,6 @@ from fencepost.models import (
 )
 from fencepost.store.access import identities
 from fencepost.store.access.logins import PortalGuest
-from fencepost.store.fleet import read_fleet
 from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
@@ -130,55 +129,21 @@ def read_health_and_erasure(
 
 
 def create_tenant(
-    conn: Connection[Any],
-    tenant: str,
-    limits: Mapping[str, object],
-    *,
-    node: str | None = None,
-    actor: str,
+    conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
     """Create a tenant with these limits, or update or restore it if it exists or was removed.
 
-    In a fleet, a new tenant is placed on ``node``, by default the owner. An existing one stays put.
-
-    Raises:
-        InvalidInputError: there is no such node.
-        ConflictError: it lives on another node, or its removal has not yet found all the events
-            to erase.
+    Raises ConflictError if its removal has not yet found all the events to erase, because that
+    search would also find its new events.
     """
     limits = validate_tenant_settings(limits)
-    if node is None:
-        current = _register_and_lock_tenant(conn, check_tenant_id(tenant))
-    else:
-        current = _place_tenant_on_node(conn, tenant, node)
+    current = _register_and_lock_tenant(conn, check_tenant_id(tenant))
     if current.removed_at is not None:
-        require_erasure_scan_done(conn, tenant)
-        # Do not restore a removed tenant during a move, because the erasure of its events resumes
-        # after the move.
-        if fetch_value(conn, _SQL.is_tenant_moving, {"id": tenant}):
-            raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
+        if fetch_value(conn, _SQL.is_erasure_scan_running, {"id": tenant}):
+            raise ConflictError(f"Workers are still erasing tenant {tenant!r}. Try again later.")
         conn.execute(_SQL.restore_removed_tenant, {"id": tenant})
     _save_tenant_settings(conn, current, limits)
-    details = {**limits, "node": node} if node else limits
-    return _audit_and_reload_tenant(conn, "create", tenant, actor, details)
-
-
-def is_erasure_scan_running(conn: Connection[Any], tenant: str) -> bool:
-    """Return whether this node is still searching for the events of a removed tenant."""
-    return bool(fetch_value(conn, _SQL.is_erasure_scan_running, {"id": tenant}))
-
-
-def require_erasure_scan_done(conn: Connection[Any], tenant: str) -> None:
-    """Raise ConflictError until this node knows of a tenant's removal and has found its events.
-
-    If the tenant were created again before that, the search would also find its new events.
-    """
-    if not fetch_value(conn, _SQL.is_tenant_removed, {"id": tenant}):
-        raise ConflictError(
-            f"The removal of tenant {tenant!r} has not reached all its nodes. Try again later."
-        )
-    if is_erasure_scan_running(conn, tenant):
-        raise ConflictError(f"Workers are still erasing tenant {tenant!r}. Try again later.")
+    return _audit_and_reload_tenant(conn, "create", tenant, actor, limits)
 
 
 def update_tenant(
@@ -312,34 +277,9 @@ def erase_batch(conn: Connection[Any], tenant: str, maximum: int) -> bool:
         raise
 
 
-def _place_tenant_on_node(conn: Connection[Any], tenant: str, node: str) -> Tenant:
+def _register_and_lock_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     require_transaction(conn)
-    try:
-        read_fleet(conn).get_node(node)
-        with conn.transaction():
-            current = _register_and_lock_tenant(conn, check_tenant_id(tenant), node)
-    except NotFoundError as error:
-        raise InvalidInputError("node", str(error)) from None
-    except psycopg.errors.CheckViolation as error:
-        if error.diag.constraint_name == "tenant_has_no_open_producer":
-            raise ConflictError(str(error.diag.message_primary)) from None
-        if error.diag.constraint_name != "tenant_begins_with_its_events":
-            raise
-        current = get_tenant(conn, tenant)
-    if current.node != node:
-        recreate_advice = "create it again without a node, then " if current.removed_at else ""
-        raise ConflictError(
-            f"Tenant {tenant!r} already lives on node {current.node};"
-            f" {recreate_advice}move it with `fencepost tenant move`."
-        )
-    return current
-
-
-def _register_and_lock_tenant(
-    conn: Connection[Any], tenant: str, node: str | None = None
-) -> Tenant:
-    require_transaction(conn)
-    conn.execute(_SQL.register_tenant, {"id": tenant, "node": node})
+    conn.execute(_SQL.register_tenant, {"id": tenant})
     conn.execute(_SQL.lock_tenant, {"id": tenant})
     return get_tenant(conn, tenant)
 

@@ -2,7 +2,6 @@
 
 -- name: tenant_columns
 id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at,
-coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node,
 coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features,
 t.name, ARRAY(SELECT DISTINCT c.value FROM jsonb_each_text(t.portal_contacts) c ORDER BY 1) AS portal_contacts
 
@@ -77,7 +76,7 @@ SELECT count(*)
         LIMIT %(maximum)s) c
 
 -- name: register_tenant
-INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO NOTHING
+INSERT INTO webhook_tenants (id) VALUES (%(id)s) ON CONFLICT DO NOTHING
 
 -- name: has_events_or_refused_rows
 -- Whether a tenant has events, or rows that the relay refused.
@@ -95,17 +94,11 @@ SELECT EXISTS (SELECT FROM webhook_sources)
 -- name: lock_tenant
 SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
 
--- name: is_tenant_removed
-SELECT removed_at IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
-
 -- name: read_is_tenant_paused
 SELECT {is_tenant_paused} FROM webhook_tenants n WHERE id = %(id)s
 
 -- name: is_erasure_scan_running
 SELECT last_id IS NOT NULL FROM webhook_removals WHERE tenant = %(id)s
-
--- name: is_tenant_moving
-SELECT EXISTS (SELECT FROM webhook_moves WHERE tenant = %(id)s)
 
 -- name: restore_removed_tenant
 UPDATE webhook_tenants SET removed_at = NULL, erased_at = NULL, created_at = fencepost_now() WHERE id = %(id)s

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from psycopg import sql
 
-from fencepost.deliveries.places import IncidentSpan, Place
+from fencepost.deliveries.places import Place
 from fencepost.health.incidents import Incident
 from fencepost.store.queries import load_named_statements
 
@@ -20,6 +20,12 @@ LACKING: Final = (_SQL.is_queued, _SQL.is_leased, _SQL.is_dead_letter)
 """The fragments that together select the deliveries that an endpoint lacks."""
 HISTORY: Final = (_SQL.has_arrived_late, _SQL.has_arrived_by_replay, _SQL.was_discarded_in_incident)
 """Those that select an incident's finished deliveries."""
+
+_SPAN_COLUMNS: Final = (
+    "subscription_id", "oldest_delivery_id", "began_at", "last_failure_at", "resumed_at",
+    "recovered_at", "closed_at", "settled_at",
+)  # fmt: skip
+"""The columns of an incident that select its deliveries."""
 
 _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     None: LACKING + HISTORY,
@@ -36,11 +42,11 @@ _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
 def fill_in(fragment: str, sub: str, *, has_span: bool = False) -> sql.SQL:
     """Return a fragment for one subscription. ``sub`` is the SQL for its id.
 
-    One about an incident takes ``incident_params``. Without its span it reads the incident's row.
+    With ``has_span``, one about an incident takes ``incident_params``. Otherwise it reads the row
+    of the incident ``f_incident``.
     """
-    columns = IncidentSpan._fields
-    incident = {each: _incident_column(each, has_span=has_span) for each in columns}
-    end_of_u = _SQL.trouble_ended_at.format(i={each: f"u.{each}" for each in columns})
+    incident = {each: _incident_column(each, has_span=has_span) for each in _SPAN_COLUMNS}
+    end_of_u = _SQL.trouble_ended_at.format(i={each: f"u.{each}" for each in _SPAN_COLUMNS})
     return sql.SQL(fragment.format(sub=sub, i=incident, trouble_of_u_ended_at=end_of_u))
 
 
@@ -54,10 +60,10 @@ HAS_MISSING_DELIVERIES: Final = fill_in(_SQL.has_missing_deliveries, "i.subscrip
 """The condition that incident ``i`` still has deliveries to wait for."""
 
 
-def incident_params(id_: UUID | None, span: IncidentSpan | None) -> dict[str, object]:
-    """Return the parameters of the fragments about an incident."""
-    columns = span._asdict() if span else {}
-    return {"f_incident": id_} | {f"i_{name}": value for name, value in columns.items()}
+def incident_params(incident: Incident) -> dict[str, object]:
+    """Return the parameters of the fragments that were filled in with ``has_span``."""
+    span = {f"i_{name}": getattr(incident, name) for name in _SPAN_COLUMNS}
+    return {"f_incident": incident.id, **span}
 
 
 def parts_of_incident(settled_at: datetime | None, removed_at: datetime | None) -> tuple[str, ...]:
@@ -98,12 +104,7 @@ def bounds_params(incidents: Collection[Incident]) -> dict[str, object]:
 
 
 def list_condition(
-    incident: UUID | None,
-    sub: UUID | None,
-    place: Place | None,
-    *,
-    is_indexed: bool,
-    has_span: bool,
+    incident: UUID | None, sub: UUID | None, place: Place | None, *, is_indexed: bool
 ) -> sql.Composable:
     """Return the condition that delivery ``d`` is in an account, or in one of its places.
 
@@ -113,8 +114,8 @@ def list_condition(
     """
     sub_sql = "%(f_sub)s" if sub else "d.subscription_id"
     if incident:
-        sub_sql = _incident_column("subscription_id", has_span=has_span)
-    filled = partial(fill_in, sub=sub_sql, has_span=has_span)
+        sub_sql = _incident_column("subscription_id", has_span=False)
+    filled = partial(fill_in, sub=sub_sql)
     is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(
         filled(_SQL.delivery_place), place
     )

@@ -21,13 +21,8 @@ MAX_COUNTED_IN_LIST: Final = 1_000
 MAX_TALLIES: Final = 5_000
 
 
-def count_lacks(
-    conn: Connection[Any], incidents: Sequence[Incident]
-) -> tuple[Mapping[UUID, Lack], Mapping[UUID, datetime]]:
-    """Count the deliveries that each unsettled incident lacks on this node.
-
-    Also return when the trouble began, for those whose endpoint has ever been off.
-    """
+def count_lacks(conn: Connection[Any], incidents: Sequence[Incident]) -> Mapping[UUID, Lack]:
+    """Count what the endpoint of each unsettled incident lacks, up to a low limit for each."""
     params = _ALL_DELIVERIES | {
         "incidents": encode_uuid_array(each.id for each in incidents),
         "subs": encode_uuid_array(each.subscription_id for each in incidents),
@@ -37,32 +32,32 @@ def count_lacks(
     query = conditions.count_statement(_SQL.count_missing_deliveries, conditions.LACKING)
     rows = {id_: row for id_, *row in conn.execute(query, params)}
     lacks = {}
-    starts = {}
     for incident in incidents:
         *counts, was_off = rows[incident.id]
         lack = Lack(*counts)
         if not any(lack):
             lack = lack._replace(is_cut=accounts.awaits_fan_out(conn, incident))
-        lacks[incident.id] = lack
-        if was_off:
-            starts[incident.id] = accounts.read_trouble_since(conn, incident)
-    return lacks, starts
+        lacks[incident.id] = _with_passed_by(conn, incident, lack) if was_off else lack
+    return lacks
 
 
-def count_to_fetch(conn: Connection[Any], sub: UUID, since: datetime) -> Lack:
-    """Count the events on this node that have passed an endpoint by, and can still be sent."""
+def _with_passed_by(conn: Connection[Any], incident: Incident, lack: Lack) -> Lack:
+    """Add the events that have passed an incident's endpoint by, and can still be sent."""
+    sub = incident.subscription_id
+    since = accounts.read_trouble_since(conn, incident)
     may_grow = accounts.may_more_have_passed_by(conn, sub)
     periods = accounts.read_off_periods(conn, sub, since, maximum=MAX_COUNTED_IN_LIST)
     account = Account(off_periods=periods)
-    return Lack(account.to_fetch, 0, may_grow or account.is_lower_bound)
+    is_cut = lack.is_cut or may_grow or account.is_lower_bound
+    return lack._replace(missing=lack.missing + account.to_fetch, is_cut=is_cut)
 
 
 def read_tallies(
     conn: Connection[Any], incident: Incident, removed_at: datetime | None
 ) -> list[Tally]:
-    """Return the largest tallies of an incident's account on this node."""
+    """Return the largest tallies of an incident's account."""
     parts = conditions.parts_of_incident(incident.settled_at, removed_at)
-    params = conditions.incident_params(incident.id, incident.span) | {
+    params = conditions.incident_params(incident) | {
         **_ALL_DELIVERIES,
         **conditions.bounds_params([incident]),
         "subs": encode_uuid_array([incident.subscription_id]),

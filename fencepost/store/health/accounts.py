@@ -1,10 +1,10 @@
 """Reads the account of what an endpoint lacks. ``account_conditions`` has its SQL fragments."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -13,7 +13,6 @@ from psycopg.rows import class_row, dict_row
 from fencepost.deliveries.places import Place
 from fencepost.health.account import MAX_COUNTED, Account, GivenUp, OffPeriod
 from fencepost.health.incidents import Incident, IncidentEnd
-from fencepost.store.each_node import earliest_time
 from fencepost.store.health import account_conditions as conditions
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.queries import encode_uuid_array, load_named_statements
@@ -23,13 +22,6 @@ _SQL = load_named_statements("health/accounts.sql")
 _READ_DISCARDS: Final = conditions.fill_in(_SQL.read_discards, "%(sub)s", has_span=True)
 _EVENTS_PASSED_PER_LOOKUP: Final = 5
 _OUTBOX_ROWS_READ: Final = 1_000
-
-
-class OnEachNode(Protocol):
-    """Runs work on each node that may have an endpoint's events, and returns the results."""
-
-    def __call__[T](self, work: Callable[[Connection[Any]], T], /) -> Sequence[T]:
-        """Leave out the nodes that cannot be reached."""
 
 
 def count_lacking_deliveries(
@@ -75,7 +67,7 @@ def read_off_periods(
     *,
     maximum: int | None = MAX_COUNTED + 1,
 ) -> tuple[OffPeriod, ...]:
-    """Count what passed a subscription by on this node, in periods ending after ``since``.
+    """Count what passed a subscription by, in periods ending after ``since``.
 
     Each period is cut after ``maximum`` of its events, or after several times as many of others.
     """
@@ -114,15 +106,6 @@ def awaits_fan_out(conn: Connection[Any], incident: Incident) -> bool:
     return bool(fetch_value(conn, _SQL.awaits_fan_out, params))
 
 
-def is_stranded_here(conn: Connection[Any], incident: Incident, since: datetime) -> bool:
-    """Return whether this node has events for an incident's endpoint that nothing is sending."""
-    sub = incident.subscription_id
-    may_grow = may_more_have_passed_by(conn, sub)
-    lacks = count_lacking_deliveries(conn, [sub], maximum=1)[sub]
-    periods = read_off_periods(conn, sub, since, incident.settled_at, maximum=None)
-    return bool(may_grow or lacks.paused or replace(lacks, off_periods=periods).stranded)
-
-
 def read_account(
     conn: Connection[Any],
     incident: Incident,
@@ -132,45 +115,32 @@ def read_account(
     removed_at: datetime | None = None,
     for_customer: bool = False,
     searched: int = MAX_COUNTED + 1,
-    on_each_node: OnEachNode | None = None,
 ) -> Account:
     """Return an incident's account: its history and, until it is settled, the endpoint's lacks.
 
-    ``conn`` has the incident. ``keep`` is how long retention keeps events, and ``removed_at`` when
-    the endpoint was removed. For ``until`` and ``for_customer``, see ``count_lacking_deliveries``.
+    ``keep`` is how long retention keeps events, and ``removed_at`` when the endpoint was removed.
+    For ``until`` and ``for_customer``, see ``count_lacking_deliveries``.
     ``searched`` is the ``maximum`` of ``read_off_periods``.
     """
-
-    def run[T](work: Callable[[Connection[Any]], T]) -> Sequence[T]:
-        return on_each_node(work) if on_each_node else [work(conn)]
-
-    def add_up(work: Callable[[Connection[Any]], Account]) -> Account:
-        return sum(run(work), Account())
-
     sub, settled_at = incident.subscription_id, incident.settled_at
     since = read_trouble_since(conn, incident)
-    now = read_database_time(conn)  # first, because ``on_each_node`` may give ``conn`` back
+    now = read_database_time(conn)
     parts = conditions.parts_of_incident(settled_at, removed_at)
-    account = Account(is_fan_out_behind=any(run(lambda node: awaits_fan_out(node, incident))))
+    account = Account(
+        is_fan_out_behind=awaits_fan_out(conn, incident),
+        may_grow=not settled_at and may_more_have_passed_by(conn, sub),
+    )
     if settled_at and parts == conditions.HISTORY:
-        count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
-        lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
-        starts = run(lambda node: fetch_value(node, _SQL.read_unsettled_since, {"sub": sub}))
-        if start := earliest_time(starts):
-            later = max(start, settled_at)
-            lacks += add_up(lambda node: Account(off_periods=read_off_periods(node, sub, later)))
+        lacks = count_lacking_deliveries(conn, [sub], until=until, for_customer=for_customer)[sub]
+        if start := fetch_value(conn, _SQL.read_unsettled_since, {"sub": sub}):
+            lacks += Account(off_periods=read_off_periods(conn, sub, max(start, settled_at)))
         account = replace(
             account, later=lacks.missing, later_erased=lacks.to_close, on_hold=lacks.on_hold
         )
-    off_until = earliest_time([until, settled_at])
-
-    def read_node(node: Connection[Any]) -> Account:
-        may_grow = not settled_at and may_more_have_passed_by(node, sub)
-        periods = read_off_periods(node, sub, since, off_until, maximum=searched)
-        found = _read_parts(node, incident, parts, periods, until=until, for_customer=for_customer)
-        return replace(found, may_grow=may_grow)
-
-    return _note_what_has_aged(account + add_up(read_node), settled_at, now, keep)
+    off_until = min(filter(None, (until, settled_at)), default=None)
+    periods = read_off_periods(conn, sub, since, off_until, maximum=searched)
+    account += _read_parts(conn, incident, parts, periods, until=until, for_customer=for_customer)
+    return _note_what_has_aged(account, settled_at, now, keep)
 
 
 def _read_parts(
@@ -182,16 +152,14 @@ def _read_parts(
     until: datetime | None,
     for_customer: bool,
 ) -> Account:
-    """Count this node's deliveries in ``parts``, and read who gave up on events."""
+    """Count the deliveries in ``parts``, and read who gave up on events."""
     sub = incident.subscription_id
-    params = conditions.incident_params(incident.id, incident.span)
+    params = conditions.incident_params(incident)
     params |= {"sub": sub, "until": until, "for_customer": for_customer, "maximum": MAX_COUNTED + 1}
     account = _count_places(conn, parts, [sub], params | conditions.bounds_params([incident]))[sub]
     if incident.settled_at and incident.ended_by != IncidentEnd.REMOVED:
         periods = tuple(each._replace(is_settled=True) for each in periods)
-    in_place = partial(
-        conditions.list_condition, incident.id, None, is_indexed=False, has_span=True
-    )
+    in_place = partial(conditions.list_condition, incident.id, None, is_indexed=False)
     rows = conn.execute(_READ_DISCARDS, params).fetchall()
     if account.with_apart.discarded and not (rows or for_customer):
         is_discarded = in_place(Place.DISCARDED)
@@ -214,9 +182,7 @@ def _note_what_has_aged(
 ) -> Account:
     """Add who gave up on periods, and mark what retention may have deleted since."""
     records = [each._replace(is_uncounted=each.at < now - keep) for each in account.given_up]
-    # Each node has each period, but only the owner's audit log says who gave it up.
-    periods = sorted(account.off_periods, key=lambda each: bool(each.given_up_by))
-    for period in {each.since: each for each in periods}.values():
+    for period in account.off_periods:
         if period.given_up_at and period.given_up:
             who = (period.given_up_by, bool(period.is_by_customer))
             record = GivenUp(period.given_up_at, Place.PASSED_BY, period.given_up, *who)
@@ -237,9 +203,7 @@ def give_up_passed_by(
     conn: Connection[Any], sub: UUID, periods: Sequence[OffPeriod], *, actor: str
 ) -> None:
     """Give up on what passed a subscription by in these periods. Needs a transaction."""
-    numbers = dict.fromkeys((period.since for period in periods), 0)
-    for period in periods:
-        numbers[period.since] += period.to_fetch
+    numbers = {period.since: period.to_fetch for period in periods}
     params = {"sub": sub, "starts": list(numbers), "numbers": list(numbers.values())}
     conn.execute(_SQL.give_up_passed_by, params)
     events = {"events": sum(numbers.values())}

@@ -59,7 +59,7 @@ d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND {was_delayed}
 
 -- name: has_arrived_by_replay
 -- Deliveries outside was_delayed that a replay or backfill has delivered since the incident began.
--- Replays stay on the old node when a tenant moves, so the move records them as 'replayed' steps.
+-- Stored 'replayed' steps name replays that ran in another database, from which the deliveries came.
 -- The 'resent' steps list the deliveries that were sent again outside any of these replays.
 (d.replay_id = ANY (ARRAY(
      SELECT r.id FROM webhook_started_replays r
@@ -210,16 +210,10 @@ e.erased_at IS NULL AND NOT e.is_discarded AND {matches_type_patterns({patterns_
 -- name: read_trouble_since
 -- When the trouble that an incident belongs to began:
 -- with the oldest incident that was not settled yet when this one began.
--- 0.5.0 settled an incident when its endpoint was turned off. Such an incident counts until the endpoint has recovered.
 SELECT least(%(began_at)s, min(u.began_at))
   FROM webhook_incidents u
  WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL
-   AND ((u.settled_at < %(began_at)s) IS NOT TRUE
-        OR (u.ended_by = 'off'
-            AND (SELECT true FROM webhook_incidents r
-                  WHERE r.subscription_id = %(sub)s AND r.id > u.id
-                    AND r.recovered_at IS NOT NULL AND r.settled_at < %(began_at)s
-                  LIMIT 1) IS NULL))
+   AND (u.settled_at < %(began_at)s) IS NOT TRUE
 
 -- name: read_unsettled_since
 SELECT min(u.began_at) FROM webhook_incidents u
@@ -336,7 +330,7 @@ SELECT max(s.at), s.kind, sum(s.note::integer), s.actor, s.is_by_customer,
  GROUP BY s.kind, s.actor, s.is_by_customer, date_bin('10 minutes', s.at, 'epoch')
 
 -- name: read_discards_from_trail
--- A fallback for incidents without steps: those whose row is on another node, and those that 0.5.0 tracked.
+-- A fallback for incidents that have no such steps.
 -- The trail does not say whether an operator or the customer discarded, so a tenant gets no rows.
 SELECT max(d.discarded_at), 'discarded', count(*), a.detail ->> 'operator', false
   FROM (SELECT d.id, d.seq, d.discarded_at FROM webhook_deliveries d WHERE {is_discarded} LIMIT %(maximum)s) d

@@ -2,13 +2,10 @@
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, LiteralString
-from uuid import UUID
 
-from psycopg import Connection, OperationalError, sql
+from psycopg import Connection, sql
 
 from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.health import alerts
@@ -22,22 +19,17 @@ from fencepost.health.alerts import (
 from fencepost.health.diagnosis import WAIT_PROBLEM_THRESHOLD
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.health.routes import MIN_CUSTOMERS
-from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
-from fencepost.store.fleet.asking import node_deadline
-from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_blocked
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_value, is_bound_to_tenant
+from fencepost.store.rows import fetch_all, fetch_value
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
 _SQL = load_named_statements(
-    "health/alerts.sql",
-    all_subscriptions_id=sql.quote(ALL_SUBSCRIPTIONS_ID),
-    first_internal_counter=FIRST_INTERNAL_EVENT_COUNTER_ID,
+    "health/alerts.sql", all_subscriptions_id=sql.quote(ALL_SUBSCRIPTIONS_ID)
 )
 
 EVALUATION_INTERVAL: Final = timedelta(seconds=20)
@@ -83,13 +75,11 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     readings += alerts.find_blocked_delivery_breaches(survey_blocked(conn))
     for source in status.sources:
         readings += alerts.find_source_breaches(source)
-    if fetch_value(conn, _SQL.read_this_node_name) is None:  # in a fleet, see read_node_problems
-        readings += alerts.find_forgotten_holds(status.holds, status.now)
-    if fetch_value(conn, _SQL.is_owner_or_only_node):
-        readings += (
-            ThresholdBreach(AlertKind.TOKEN_EXPIRING, token.id, 0, str(token))
-            for token in status.expiring_tokens
-        )
+    readings += alerts.find_forgotten_holds(status.holds, status.now)
+    readings += (
+        ThresholdBreach(AlertKind.TOKEN_EXPIRING, token.id, 0, str(token))
+        for token in status.expiring_tokens
+    )
     age = checks.oldest_transaction_age(conn)
     if age >= RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least:
         readings.append(ThresholdBreach(AlertKind.TRANSACTION_OLD, None, age))
@@ -104,56 +94,6 @@ def count_recent_dead_letters(conn: Connection[Any]) -> float:
     params = _rule_query_params(AlertKind.DLQ_GROWING) | {"least": 0}
     ((_, count, _),) = conn.execute(_SQL.check_dlq_growing, params)
     return float(count)
-
-
-def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdBreach]:
-    """Return the nodes' problems and the forgotten holds that this node has to alert on.
-
-    New alerts are raised by the first node that is reachable and has workers, normally the owner.
-    An open alert stays with the node that opened it.
-    """
-    nodes = node_connections.read_health_of_each_node()
-    first_working_node = next(
-        (health.node for health in nodes if health.status and health.status.workers), None
-    )
-    is_first = first_working_node is None or first_working_node.is_here
-    nodes_by_alert: dict[tuple[str, UUID | None], set[str]] = {}
-    for name, conn in node_connections.conns.items():
-        with suppress(OperationalError), node_deadline(conn):
-            for alert in conn.execute(_SQL.list_open_node_and_hold_alerts):
-                nodes_by_alert.setdefault(alert, set()).add(name)
-    readings = []
-    here = node_connections.fleet.connected_node.name
-    status = DatabaseStatus(node_connections.conns[here])
-    for breach in alerts.find_forgotten_holds(status.holds, status.now):
-        holders = nodes_by_alert.get((breach.kind, breach.subscription_id), set())
-        if here in holders or (is_first and not holders):
-            readings.append(breach)
-    for health in nodes:
-        for problem in health.problems:
-            kind = AlertKind(f"node.{problem}")
-            holders = nodes_by_alert.get((kind, health.node.id), set())
-            # While the owner is unreachable, stale copies are expected and open no new alert.
-            is_implied = problem is NodeProblemKind.STALE and nodes[0].status is None
-            should_open = is_first and not holders and not is_implied
-            if here in holders or should_open:
-                readings.append(
-                    ThresholdBreach(
-                        kind,
-                        health.node.id,
-                        _wal_bytes_or_lag_seconds(health, problem),
-                        health.node.name,
-                    )
-                )
-    return readings
-
-
-def _wal_bytes_or_lag_seconds(health: NodeHealth, problem: NodeProblemKind) -> float:
-    if problem is NodeProblemKind.WAL_RETAINED and health.slot:
-        return float(health.slot.wal_bytes)
-    if problem is NodeProblemKind.STALE and health.status:
-        return health.status.mark_age or 0.0
-    return 0.0
 
 
 def open_and_close_alerts(
@@ -225,18 +165,7 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
 def _fetch_alerts_by_query(
     conn: Connection[Any], query: LiteralString, params: dict[str, Any]
 ) -> list[Alert]:
-    rows = fetch_all(conn, _alert_from_row, query, params, prepare=False)
-    # Add no node names for a request that is bound to a tenant: tenants must not see them.
-    if not rows or is_bound_to_tenant(conn):
-        return rows
-    this_node = fetch_value(conn, _SQL.read_this_node_name)
-    return [_with_fleet_node_name(alert, this_node) for alert in rows]
-
-
-def _with_fleet_node_name(alert: Alert, this_node: str | None) -> Alert:
-    if alert.kind.is_about_fleet_node:
-        return replace(alert, node=alert.note, subscription_id=None)
-    return replace(alert, node=this_node)
+    return fetch_all(conn, _alert_from_row, query, params, prepare=False)
 
 
 def _alert_from_row(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row

@@ -47,16 +47,9 @@ AND NOT EXISTS (SELECT FROM webhook_rollups r
 
 -- name: check_retries_high
 -- The fraction of attempts that ended in a retry, from the latest per-minute statistics (rollups).
--- Those written by version 0.2 also count Fencepost's own events,
--- and repeat these counts at the end of the arrays cells and counts, so they are subtracted.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
-  FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
+  FROM (SELECT sum(r.ended) AS ended, sum(r.retries) AS retries
           FROM webhook_rollups r
-         CROSS JOIN LATERAL (
-               SELECT coalesce(sum(u.count), 0) AS ended,
-                      coalesce(sum(u.count) FILTER (WHERE (u.cell - {first_internal_counter}) %% 2 = 1), 0) AS retries
-                 FROM unnest(r.cells[cardinality(r.cells) - 3:], r.counts[cardinality(r.counts) - 3:]) AS u(cell, count)
-                WHERE u.cell >= {first_internal_counter}) o
          WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes = 1
            AND r.starts_at >= (SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch')
                                  FROM webhook_rollup_progress p)) a
@@ -136,11 +129,6 @@ SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
  WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.off_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern)
                 WHERE NOT {is_own_type(p.pattern)})
-   -- Keep an alert that is already open on this node.
-   -- Otherwise moving the tenant would close the alert, and announce that the pause has ended.
-   AND ({is_tracked_by_this_node}
-        OR (SELECT true FROM webhook_alerts a
-             WHERE a.closed_at IS NULL AND a.kind = 'subscription.paused' AND a.subscription_id = s.id))
 
 -- name: check_tenant_paused
 -- The paused tenant that has kept a delivery waiting the longest, and how many others there are.
@@ -247,7 +235,7 @@ SELECT cardinality(webhook_held_types()) > 0
                    WHERE h.due_at >= a.since AND {is_sending_paused})
 
 -- name: alert_columns
--- A worker of 0.7.0 stores no closed_because.
+-- Older rows have no closed_because, so a stop is also read from the subscription.
 a.id, a.kind, nullif(a.subscription_id, {all_subscriptions_id}) AS subscription_id,
 s.name AS subscription, a.value, a.note, a.since,
 a.opened_at, a.closed_at, s.tenant, (SELECT n.name FROM webhook_tenants n WHERE n.id = s.tenant) AS tenant_name,
@@ -283,7 +271,6 @@ WITH a AS (
       FROM webhook_subscriptions s
      CROSS JOIN {now_subquery} t
      WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[])
-       AND {is_tracked_by_this_node}
        AND s.off_at > (SELECT coalesce(e.at, t.now) - interval '1 hour' FROM webhook_alerts_evaluated e)
        AND (s.id, s.off_at) NOT IN (SELECT o.subscription_id, o.since FROM webhook_alerts o
                                      WHERE o.kind = 'subscription.off')
@@ -305,16 +292,6 @@ SELECT {alert_columns}
  WHERE a.opened_at IS NOT NULL AND a.kind = ANY (%(kinds)s)
  ORDER BY a.closed_at DESC NULLS FIRST, a.opened_at DESC, a.id
  LIMIT %(limit)s
-
--- name: read_this_node_name
-SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)
-
--- name: is_owner_or_only_node
-SELECT NOT EXISTS (SELECT FROM webhook_this_node JOIN webhook_nodes n USING (name) WHERE NOT n.is_owner)
-
--- name: list_open_node_and_hold_alerts
-SELECT kind, subscription_id FROM webhook_alerts
- WHERE closed_at IS NULL AND opened_at IS NOT NULL AND (starts_with(kind, 'node.') OR kind = 'sending.held')
 
 -- name: delete_old_alerts
 DELETE FROM webhook_alerts

@@ -2,7 +2,6 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
@@ -25,13 +24,11 @@ from fencepost.health.diagnosis import (
     UnhealthySubscriptions,
 )
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, HealthStatus
-from fencepost.store.each_node import merge_node_mappings
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
 from fencepost.store.rows import (
     fetch_column,
     fetch_one,
-    fetch_value,
     is_bound_to_tenant,
     read_database_time,
 )
@@ -111,13 +108,6 @@ def read_diagnoses_of_tenants(
 ) -> Mapping[UUID, HealthDiagnosis]:
     """Return the health of every subscription of these tenants."""
     return diagnose_subscriptions(conn, _subscription_ids_of_tenants(conn, tenants))
-
-
-def merge_diagnoses(
-    parts: Sequence[Mapping[UUID, HealthDiagnosis]],
-) -> Mapping[UUID, HealthDiagnosis]:
-    """Merge several nodes' diagnoses into one per subscription."""
-    return merge_node_mappings(HealthDiagnosis.merge_across_nodes, parts)
 
 
 def survey_subscription_health(
@@ -211,32 +201,6 @@ def _diagnose_from_incidents(
     return UnhealthySubscriptions(diagnoses, unlisted_counts)
 
 
-def merge_health_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySubscriptions:
-    """Merge the unhealthy subscriptions that several nodes found."""
-    estimates = sum((part.estimates for part in parts), Counter[str]())
-    return UnhealthySubscriptions(merge_diagnoses([part.found for part in parts]), estimates)
-
-
-def refresh_survey_from_owner(
-    owner: Connection[Any], survey: UnhealthySubscriptions
-) -> UnhealthySubscriptions:
-    """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
-    names = dict(
-        owner.execute(
-            _SQL.read_active_subscription_names, {"subs": encode_uuid_array(survey.found)}
-        ).fetchall()
-    )
-    diagnoses = {
-        id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
-    }
-    return replace(survey, found=diagnoses)
-
-
-def has_embargo(conn: Connection[Any]) -> bool:
-    """Return whether deliveries on this node wait until an edit is replicated to it."""
-    return bool(fetch_value(conn, _SQL.has_embargo))
-
-
 def count_total_and_paused(conn: Connection[Any]) -> SubscriptionPauseCounts:
     """Count the subscriptions that were not removed."""
     return cast(
@@ -302,10 +266,6 @@ def _diagnose_subscription_batch(
             is_down=is_down,
             tenant_name=tenant_name,
         )
-    if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_unreplicated_subscriptions):
-        for id_, tenant, since in conn.execute(_SQL.read_unreplicated_subscriptions, params):
-            behind = Problem(reason_for_code("node_behind"), since)
-            facts_by_id[id_] = SubscriptionHealthFacts(now, str(id_), tenant, waits=[behind])
     diagnoses = {id_: diagnosis.diagnose_subscription(each) for id_, each in facts_by_id.items()}
     if is_bound_to_tenant(conn):
         return {id_: each.for_customer() for id_, each in diagnoses.items()}

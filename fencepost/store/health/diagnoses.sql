@@ -69,7 +69,6 @@ i.last_failure_id, i.failed, i.delivered, i.dead, i.status, i.whose
 -- in the outbox, set aside after a database error, or under an expired lease.
 -- They are all empty while nothing is wrong.
 t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS late),
-obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
 -- The oldest events that await fan-out. Each is listed twice: under its tenant ('' for none), and under '*'.
 unfanned AS MATERIALIZED (
     SELECT w.whose, e.event_type, e.only_subscription_id, min(o.created_at) AS since, r.error AS refusal
@@ -110,7 +109,6 @@ WITH
 subs AS MATERIALIZED (
     SELECT s.id, s.tenant, s.ordered, s.event_type_patterns || s.tenant_patterns AS patterns,
            greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-           s.needs_revision > (SELECT w.newest FROM webhook_worker_revisions() w) AS needs_upgrade,
            num_nonnulls(s.max_in_flight, s.rate_limit_per_second, n.max_in_flight,
                         n.rate_limit_per_second) > 0 AS is_limited
       FROM unnest(%(subs)s::uuid[]) AS o(id)
@@ -123,28 +121,27 @@ heads AS MATERIALIZED (
      CROSS JOIN LATERAL (SELECT * FROM webhook_queue_heads h WHERE h.subscription_id = s.id OFFSET 0) h
 ),
 awaited AS MATERIALIZED (
-    SELECT s.id, s.tenant, min(u.since) AS since, u.refusal
+    SELECT s.id, min(u.since) AS since, u.refusal
       FROM unfanned u
       JOIN subs s ON coalesce(s.tenant, '') = u.whose
      WHERE coalesce(s.id = u.only_subscription_id, u.event_type LIKE ANY (s.patterns))
-     GROUP BY s.id, s.tenant, u.refusal
+     GROUP BY s.id, u.refusal
 ),
-behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
+obstacles AS MATERIALIZED (SELECT o.reason, o.message FROM webhook_obstacles o),
 -- Give a reason for each overdue delivery, fan-out or expired lease.
 -- If nothing else explains the delay, the reason is busy workers.
 late AS (
-    SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
-           CASE WHEN h.needs_upgrade THEN 'workers_too_old'
-                WHEN h.ordered AND ({is_head_on_hold(h.id)}) THEN 'on_hold'
+    SELECT h.id, h.due_at AS since, h.head_id AS example_id,
+           CASE WHEN h.ordered AND ({is_head_on_hold(h.id)}) THEN 'on_hold'
                 WHEN h.ordered THEN 'order'
                 WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1)
                 THEN 'slowed'
                 WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
       FROM heads h WHERE h.due_at < (SELECT late FROM t)
     UNION ALL
-    SELECT a.id, a.tenant, a.since, NULL, 'fan_out' FROM awaited a WHERE a.refusal IS NULL
+    SELECT a.id, a.since, NULL, 'fan_out' FROM awaited a WHERE a.refusal IS NULL
     UNION ALL
-    SELECT s.id, s.tenant, u.since, NULL, 'busy' FROM unreaped u JOIN subs s ON s.id = u.subscription_id
+    SELECT s.id, u.since, NULL, 'busy' FROM unreaped u JOIN subs s ON s.id = u.subscription_id
 )
 SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
@@ -160,8 +157,6 @@ UNION ALL
 SELECT s.id, 'set_aside', a.since, a.error, a.id FROM set_aside a JOIN subs s ON s.id = a.subscription_id
 UNION ALL
 SELECT a.id, 'set_aside', a.since, a.refusal, NULL FROM awaited a WHERE a.refusal IS NOT NULL
-UNION ALL
-SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.tenant = o.tenant
 UNION ALL
 SELECT s.id, 'on_hold', NULL, NULL, d.id FROM subs s CROSS JOIN LATERAL ({delivery_on_hold_subquery}) d
 UNION ALL
@@ -182,28 +177,15 @@ SELECT s.id, d.last_error, d.dead_at, NULL, d.id
         WHERE d.discarded_at IS NULL
         ORDER BY d.last_error, d.dead_at DESC) d
 UNION ALL
-SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.example_id
+SELECT l.id, coalesce(o.reason, l.reason), l.since, o.message, l.example_id
   FROM late l
-  LEFT JOIN obstacles o ON o.tenant IS NULL
-  LEFT JOIN LATERAL (SELECT 'node_behind' AS reason FROM behind b
-                      WHERE b.tenant IN (coalesce(l.tenant, ''), '*') OR l.tenant = '*' LIMIT 1) b ON true
+  LEFT JOIN obstacles o ON true
 
 -- name: list_possibly_blocked_subscriptions
 -- The given subscriptions, without those that wait only for reasons that have another alert than deliveries.blocked.
 SELECT o.id FROM unnest(%(subs)s::uuid[]) AS o(id)
  WHERE o.id NOT IN (SELECT w.id FROM ({read_delivery_delay_reasons}) w GROUP BY w.id
                     HAVING bool_and(w.reason = ANY (%(other_reasons)s::text[])))
-
--- name: has_unreplicated_subscriptions
-SELECT EXISTS (SELECT FROM webhook_absent_subscriptions)
-
--- name: read_unreplicated_subscriptions
--- The subscriptions that have not been replicated to this node yet, and for which events are waiting.
-WITH {stuck_work_ctes}
-SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
-  FROM webhook_absent_subscriptions a JOIN unfanned u ON u.whose = a.tenant
- WHERE a.id = ANY (%(subs)s::uuid[])
- GROUP BY a.id, a.tenant
 
 -- name: list_possibly_delayed_subscriptions
 -- List the subscriptions whose deliveries may be delayed, for read_delivery_delay_reasons to examine.
@@ -226,13 +208,11 @@ suspects (id, rank) AS (
      WHERE cardinality((SELECT webhook_held_types())) > 0
     UNION ALL
     SELECT s.id, 1
-      FROM (SELECT u.whose FROM unfanned u UNION SELECT o.tenant FROM obstacles o) w
+      FROM (SELECT DISTINCT u.whose FROM unfanned u) w
      CROSS JOIN LATERAL (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = w.whose OFFSET 0) s
     UNION ALL
     SELECT s.id, 1 FROM webhook_subscriptions s
      WHERE s.tenant IS NULL AND EXISTS (SELECT FROM unfanned u WHERE u.whose = '')
-    UNION ALL
-    SELECT a.id, 0 FROM webhook_absent_subscriptions a
     UNION ALL
     SELECT (SELECT l.subscription_id FROM webhook_deliveries l WHERE l.id = d.id), 0
       FROM (SELECT d.id, d.last_error FROM webhook_deliveries d
@@ -246,16 +226,6 @@ SELECT o.id
 
 -- name: list_subscription_ids_of_tenants
 SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = ANY (%(tenants)s) AND s.removed_at IS NULL
-UNION ALL
-SELECT a.id FROM webhook_absent_subscriptions a WHERE a.tenant = ANY (%(tenants)s)
-
--- name: read_active_subscription_names
-SELECT s.id, s.name FROM webhook_subscriptions s
- WHERE s.id = ANY (%(subs)s::uuid[]) AND {is_active}
-   AND NOT {has_paused_tenant}
-
--- name: has_embargo
-SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 
 -- name: count_total_and_paused
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,

@@ -65,15 +65,10 @@ def incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> In
     return Incident(minutes=[MinuteOutcomeCounts(*minute) for minute in minutes], **columns)
 
 
-def find_incident(conn: Connection[Any], id_: UUID) -> Incident | None:
-    """Return an incident, if this node has it."""
-    return next(iter(fetch_incidents_by_query(conn, _SQL.find_incident, {"id": id_})), None)
-
-
 def get_incident(conn: Connection[Any], id_: UUID) -> Incident:
     """Return an incident, or raise NotFoundError."""
-    if incident := find_incident(conn, id_):
-        return incident
+    if found := fetch_incidents_by_query(conn, _SQL.get_incident, {"id": id_}):
+        return found[0]
     raise NotFoundError(f"There is no incident {id_}.")
 
 

@@ -1,6 +1,6 @@
 -- Reads incidents. A row without opened_at tracks failures that have not reached the threshold for an incident.
 
--- name: find_incident
+-- name: get_incident
 SELECT {columns} FROM webhook_incidents i WHERE i.id = %(id)s AND i.opened_at IS NOT NULL
 
 -- name: list_incidents

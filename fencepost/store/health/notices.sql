@@ -29,7 +29,7 @@ due AS MATERIALIZED (
     SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
-     WHERE {has_lasted_enough_to_report} AND {is_still_failing} AND (i.tenant IS NULL OR {is_tracked_by_this_node})
+     WHERE {has_lasted_enough_to_report} AND {is_still_failing}
        AND (i.told_at IS NULL
             OR i.tenant IS NOT NULL AND {restarted_at} <= (SELECT fencepost_now() - %(tell_after)s)
                AND {last_told_at} <= {restarted_at})
@@ -66,7 +66,6 @@ due AS MATERIALIZED (
      WHERE i.pauses_at - %(remind_before)s <= i.last_failure_at
        AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s AND i.last_failure_at < i.pauses_at
        AND i.told_at IS NOT NULL AND {has_lasted_enough_to_report} AND {is_still_failing}
-       AND (i.tenant IS NULL OR {is_tracked_by_this_node})
      LIMIT %(limit)s
 ),
 told AS (UPDATE webhook_incidents i SET reminded_at = fencepost_now() FROM due WHERE i.id = due.id RETURNING i.*)
@@ -84,7 +83,6 @@ told AS (
      WHERE i.id IN (SELECT i.id FROM webhook_incidents i
                       JOIN webhook_subscriptions s ON s.id = i.subscription_id
                      WHERE i.closed_at IS NOT NULL AND NOT i.is_end_told
-                       AND (i.tenant IS NULL OR {is_tracked_by_this_node})
                      ORDER BY i.closed_at LIMIT %(limit)s)
     RETURNING i.*
 )
@@ -113,8 +111,7 @@ due AS MATERIALIZED (
             ORDER BY d.tenant, d.dead_at LIMIT 1) oldest
      WHERE (m.mailed_at > (SELECT now FROM t) - %(mail_every)s) IS NOT TRUE
        AND CASE WHEN oldest.dead_at <= (SELECT now FROM t) - %(mail_after)s
-                THEN {is_tracked_by_this_node} AND NOT {has_dead_letter_on_hold} END
-       AND s.tenant NOT IN (SELECT r.tenant FROM webhook_receipts r)    -- a move is still bringing its dead letters
+                THEN NOT {has_dead_letter_on_hold} END
      ORDER BY oldest.dead_at
      LIMIT %(limit)s
 ),
@@ -178,7 +175,7 @@ told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
     SELECT s.id, 'paused', s.paused_at
       FROM webhook_subscriptions s
-     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*' AND {is_tracked_by_this_node}
+     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*'
        -- A scalar subquery forces one index lookup per row.
        -- With stale statistics, NOT EXISTS could compare every pair of rows.
        AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = 'paused') IS NULL
@@ -232,7 +229,7 @@ told AS (
            SELECT 'certificate ' || min(days) AS kind FROM unnest(%(stages)s::integer[]) AS days
             WHERE s.certificate_expires_at <= (SELECT now FROM t) + days * interval '24 hours') stage
      WHERE s.certificate_expires_at <= (SELECT now FROM t) + %(warning)s
-       AND s.removed_at IS NULL AND {is_tracked_by_this_node}
+       AND s.removed_at IS NULL
        AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = stage.kind) IS NULL
      ORDER BY s.certificate_expires_at
      LIMIT %(limit)s

@@ -29,12 +29,12 @@ _TRAIL_ROWS_SEARCHED: Final = 20_000
 
 
 def list_routes(conn: Connection[Any]) -> Sequence[Route]:
-    """Return what this node knows of its routes."""
+    """Return what is known of each route."""
     return fetch_all(conn, Route, _SQL.list_routes)
 
 
 def list_failing_routes(conn: Connection[Any]) -> list[Route]:
-    """Return the routes on which this node has an outage of our own."""
+    """Return the routes that have an outage of our own."""
     return [each for each in list_routes(conn) if each.failing_since]
 
 

@@ -1,7 +1,7 @@
 """Keeps the incidents up to date with the trail, and pauses the endpoints that keep failing.
 
-Incidents are derived from the trail alone, so it does not matter which worker or version made an
-attempt, or whether it crashed afterwards. Call ``update_incidents`` in the transaction of
+Incidents are derived from the trail alone, so it does not matter which worker made an attempt,
+or whether it crashed afterwards. Call ``update_incidents`` in the transaction of
 ``try_lock_incidents``.
 """
 
@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -122,7 +122,6 @@ class _SettlingFacts(NamedTuple):
     is_off: bool
     removed_at: datetime | None
     is_reassigned: bool
-    is_spread: bool
 
 
 def try_lock_incidents(conn: Connection[Any]) -> bool:
@@ -301,13 +300,11 @@ def _settle_incidents(
     *,
     is_thorough: bool = False,
     settled_after: datetime | None = None,
-    clear_elsewhere: Collection[UUID] = (),
 ) -> None:
     """Mark the incidents whose trouble is over as settled if their endpoint lacks nothing.
 
     Unless ``is_thorough``, a long time in which an endpoint was off is not searched to its end.
-    Those settled after ``settled_after`` are checked again. One whose events are spread over a
-    fleet is settled only if it is in ``clear_elsewhere``.
+    Those settled after ``settled_after`` are checked again.
     """
     params = {"subs": encode_uuid_array(subs), "settled_after": settled_after}
     rows = fetch_all(conn, as_dict, _SQL.list_incidents_to_settle, params, binary=True)
@@ -321,10 +318,8 @@ def _settle_incidents(
         elif facts.is_reassigned:
             incident.end_for_good(now, IncidentEnd.REASSIGNED)
         elif incident.recovered_at or not facts.is_off:
-            is_lacking = (
-                facts.lacks_deliveries
-                or (facts.is_spread and not was_settled and incident.id not in clear_elsewhere)
-                or (facts.was_off and _has_events_to_fetch(conn, incident, is_thorough=is_thorough))
+            is_lacking = facts.lacks_deliveries or (
+                facts.was_off and _has_events_to_fetch(conn, incident, is_thorough=is_thorough)
             )
             incident.set_settled(now, is_settled=not is_lacking)
         if bool(incident.settled_at) != was_settled:
@@ -350,26 +345,13 @@ def _has_events_to_fetch(conn: Connection[Any], incident: Incident, *, is_thorou
     return Account(off_periods=periods).has_missing
 
 
-def list_spread_incidents(conn: Connection[Any]) -> Sequence[Incident]:
-    """Return the recovered incidents that cannot be settled without asking the other nodes."""
-    return fetch_incidents_by_query(conn, _SQL.list_incidents_spanning_nodes, {})
-
-
-def settle_unwatched_incidents(
-    conn: Connection[Any], clear_elsewhere: Sequence[Incident] = ()
-) -> None:
-    """Settle the incidents that no new row of the trail would. Needs the incidents' lock.
-
-    ``clear_elsewhere`` are the spread incidents for which no other node has events.
-    """
+def settle_unwatched_incidents(conn: Connection[Any]) -> None:
+    """Settle the incidents that no new row of the trail would. Needs the incidents' lock."""
     now = read_database_time(conn)
     settled_after = now - _RECHECK_SETTLED_FOR
     subs = fetch_column(conn, _SQL.list_subscriptions_to_recheck, {"settled_after": settled_after})
-    if subs := [*subs, *(each.subscription_id for each in clear_elsewhere)]:
-        clear = {each.id for each in clear_elsewhere}
-        _settle_incidents(
-            conn, subs, now, is_thorough=True, settled_after=settled_after, clear_elsewhere=clear
-        )
+    if subs:
+        _settle_incidents(conn, subs, now, is_thorough=True, settled_after=settled_after)
 
 
 def list_settled_too_early(conn: Connection[Any]) -> list[UUID]:
@@ -382,17 +364,6 @@ def unsettle_incidents(conn: Connection[Any], ids: Sequence[UUID]) -> None:
     """Take back that incidents are settled. Needs the incidents' lock."""
     if ids:
         conn.execute(_SQL.unsettle_incidents, {"ids": encode_uuid_array(ids)})
-
-
-def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
-    """Note a moved tenant's replays on its incidents, and unsettle those that lack events.
-
-    They may have been settled before the tenant's dead letters arrived on this node.
-    """
-    conn.execute(_SQL.add_replay_steps, {"tenant": tenant})
-    subs = fetch_column(conn, _SQL.list_tenant_subscriptions_with_incidents, {"tenant": tenant})
-    ever = datetime.fromtimestamp(0, UTC)
-    _settle_incidents(conn, subs, read_database_time(conn), settled_after=ever)
 
 
 def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> bool:

@@ -148,16 +148,12 @@ SELECT i.subscription_id FROM webhook_incidents i
 coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at END)
 
 -- name: read_endpoint_states
--- In a fleet, only a tenant's own node tracks its incidents.
--- A subscription without a single tenant has separate incidents on every node.
 SELECT s.id, nullif(s.tenant, '*') AS tenant, {subscription_state}, s.stop_cause,
        {subscription_stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
        s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
- WHERE coalesce(s.tenant, '*') = '*' OR {is_tracked_by_this_node}
-    OR (SELECT i.tenant IS NULL FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.closed_at IS NULL)
 
 -- name: read_current_incidents
 SELECT {columns} FROM webhook_incidents i WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
@@ -208,7 +204,7 @@ SELECT i.id, g.at, CASE WHEN g.is_erased THEN 'erased' ELSE 'discarded' END, g.n
 
 -- name: add_resent_steps
 -- Note the arrivals that an incident's account cannot find by their bulk replay:
--- those that were replayed one by one, or whose replay stayed on another node.
+-- those that were replayed one by one, or by a replay that is older than the incident.
 INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
 SELECT i.id, max(d.updated_at), 'resent', array_agg(d.id)::text
   FROM unnest(%(ids)s::uuid[]) AS o(id)
@@ -225,22 +221,13 @@ SELECT i.id, max(d.updated_at), 'resent', array_agg(d.id)::text
 -- The newest is checked even if settled, until its end is announced, because deliveries may be missing again.
 SELECT i.*, {has_missing_deliveries} AS lacks_deliveries, s.off_periods IS NOT NULL AS was_off,
        s.off_at IS NOT NULL AS is_off, s.removed_at,
-       nullif(s.tenant, '*') IS DISTINCT FROM i.tenant AS is_reassigned, {may_span_nodes} AS is_spread
+       nullif(s.tenant, '*') IS DISTINCT FROM i.tenant AS is_reassigned
   FROM (SELECT {columns} FROM webhook_incidents i
          WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND (i.recovered_at IS NOT NULL OR i.ended_by = 'off')
            AND (i.settled_at IS NULL
                 OR (i.recovered_at IS NOT NULL AND (i.settled_at > %(settled_after)s OR NOT i.is_end_told)
                     AND {is_newest_incident}))) i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
-
--- name: may_span_nodes
--- Whether other nodes may have held or passed by events while subscription s was stopped in incident i.
-(i.tenant IS NULL AND s.resumed_at >= i.began_at AND (SELECT count(*) > 1 FROM webhook_nodes)) IS TRUE
-
--- name: list_incidents_spanning_nodes
-SELECT {columns} FROM webhook_incidents i
- WHERE i.settled_at IS NULL AND i.recovered_at IS NOT NULL
-   AND (SELECT {may_span_nodes} FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 
 -- name: list_subscriptions_to_recheck
 -- The subscriptions whose incidents may have become settled without a new trail row.
@@ -263,20 +250,6 @@ SELECT {columns} FROM webhook_incidents i
 -- name: unsettle_incidents
 -- The incident's end is announced again, which corrects the last e-mail.
 UPDATE webhook_incidents SET settled_at = NULL, is_end_told = false WHERE id = ANY (%(ids)s::uuid[])
-
--- name: list_tenant_subscriptions_with_incidents
-SELECT DISTINCT i.subscription_id FROM webhook_incidents i WHERE i.tenant = %(tenant)s
-
--- name: add_replay_steps
-INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
-SELECT i.id, min(d.updated_at), 'replayed', d.replay_id::text
-  FROM webhook_incidents i
-  JOIN webhook_deliveries d
-    ON d.subscription_id = i.subscription_id AND d.replay_id >= fencepost_uuid7_floor(i.began_at - interval '1 hour')
- WHERE i.tenant = %(tenant)s AND d.updated_at >= i.began_at
-   AND (d.updated_at <= greatest(i.settled_at, i.closed_at) OR i.settled_at IS NULL)
- GROUP BY i.id, d.replay_id
-    ON CONFLICT DO NOTHING
 
 -- name: pause_failing_subscriptions
 WITH

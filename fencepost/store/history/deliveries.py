@@ -6,11 +6,10 @@ Replays and discards need a transaction, so that they commit together with their
 import base64
 import json
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from itertools import chain
 from typing import Any, Final, Literal, cast
 from uuid import UUID
 
@@ -31,7 +30,6 @@ from fencepost.models import (
     TrailRow,
 )
 from fencepost.store import lists
-from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.audit import (
     log_single_object_action,
     require_transaction,
@@ -227,12 +225,6 @@ class CappedCount:
     is_whole: bool
 
 
-def merge_capped_counts(counts: Sequence[CappedCount], cap: int = MAX_ROWS_COUNTED) -> CappedCount:
-    """Add up the counts of several nodes."""
-    count = sum_capped_counts((each.count for each in counts), cap)
-    return CappedCount(count, count > cap or all(each.is_whole for each in counts))
-
-
 def count_within_scan_limit(
     conn: Connection[Any], scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
 ) -> CappedCount:
@@ -387,7 +379,7 @@ class SearchResults:
 def search_exact_or_prefix(
     conn: Connection[Any], text: str, *, keyring: Keyring | None, tenant: str | None = None
 ) -> SearchResults:
-    """Search one node for exact and prefix matches. See ``merge_search_results``."""
+    """Search for exact and prefix matches."""
     return SearchResults(*_exact_and_prefix_hits(conn, text.strip(), keyring, tenant))
 
 
@@ -425,7 +417,7 @@ def search_exact_then_substring(
     types = [row[0] for row in conn.execute(_SQL.search_types_by_substring, params)]
     next_event: UUID | None
     if len(events) == MAX_SEARCH_HITS:
-        next_event = _event_id_minus_one(events[-1])
+        next_event = UUID(int=UUID(events[-1].id).int - 1)
     else:
         next_event = fetch_value(conn, _SQL.find_first_unsearched_event, params)
     return replace(results, in_keys=events, types=types, next_event=next_event)
@@ -444,52 +436,6 @@ def find_subscriptions_by_url(conn: Connection[Any], text: str) -> tuple[UUID, .
     rows = conn.execute(_SQL.find_subscriptions_by_url, params).fetchall()
     ids = [id_ for id_, is_exact in rows if is_exact and path] or [id_ for id_, _ in rows]
     return tuple(sorted(ids)) if len(ids) <= MAX_SEARCH_HITS else ()
-
-
-def _event_id_minus_one(hit: SearchHit) -> UUID:
-    return UUID(int=UUID(hit.id).int - 1)
-
-
-def merge_search_results(parts: Sequence[SearchResults]) -> SearchResults:
-    """Merge several nodes' results, keeping only events in the range that every node searched."""
-    if len(parts) == 1:
-        return parts[0]
-    if exact := _merge_search_hits(part.exact for part in parts):
-        return SearchResults(exact)
-    stop = max((part.next_event for part in parts if part.next_event), default=None)
-    in_keys = _merge_search_hits(part.in_keys for part in parts)
-    in_keys = [hit for hit in in_keys if stop is None or UUID(hit.id) > stop]
-    return SearchResults(
-        by_prefix=_merge_search_hits(part.by_prefix for part in parts),
-        in_names=parts[0].in_names,
-        in_keys=in_keys,
-        types=sorted({name for part in parts for name in part.types})[:MAX_SEARCH_HITS],
-        next_event=_event_id_minus_one(in_keys[-1]) if len(in_keys) == MAX_SEARCH_HITS else stop,
-        has_more_names=parts[0].has_more_names,
-    )
-
-
-def _merge_search_hits(parts: Iterable[Sequence[SearchHit]]) -> list[SearchHit]:
-    """Merge several nodes' hits, in the order and with the limits of a search on one node."""
-    unique: dict[tuple[str, str], SearchHit] = {}
-    for hit in chain(*parts):
-        unique.setdefault((hit.kind, hit.id), hit)
-    hits = unique.values()
-    newest = sorted(
-        (hit for hit in hits if not hit.is_by_key), key=lambda hit: hit.id, reverse=True
-    )
-    keys = sorted((hit for hit in hits if hit.is_by_key), key=lambda hit: hit.label)
-    groups = [
-        *_group_hits_by_kind(newest, "delivery", "event", "replay"),
-        [hit for hit in keys if hit.tenant is None],
-        [hit for hit in keys if hit.tenant is not None],
-        *_group_hits_by_kind(hits, "tenant", "subscription", "worker"),
-    ]
-    return [hit for group in groups for hit in group[:MAX_SEARCH_HITS]]
-
-
-def _group_hits_by_kind(hits: Collection[SearchHit], *kinds: str) -> list[list[SearchHit]]:
-    return [[hit for hit in hits if hit.kind == kind] for kind in kinds]
 
 
 def _exact_and_prefix_hits(

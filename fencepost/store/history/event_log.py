@@ -58,11 +58,6 @@ class LoggedEvent:
     routing: EventRoutingStatus
     passed_by: Sequence[UUID]  # the subscriptions that would have got it, had they been on
 
-    @property
-    def keyset_position(self) -> KeysetPosition:
-        """The event's sort key in the log."""
-        return KeysetPosition(self.event.id)
-
 
 def list_events(
     conn: Connection[Any],

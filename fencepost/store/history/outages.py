@@ -7,7 +7,6 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.store.each_node import EachNodeReader, latest_time, sequential_node_reader
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column, fetch_value
 
@@ -17,32 +16,17 @@ _MAX_SUBSCRIPTIONS_CHECKED: Final = 20
 _UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
-def find_endpoint_outage_start(
-    conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = None
-) -> datetime:
+def find_endpoint_outage_start(conn: Connection[Any], sub: UUID) -> datetime:
     """Return a time that precedes all failed deliveries of a subscription's latest outage.
 
     The outage follows the last success before the latest failure, so it is still found after the
     receiver has recovered. Raises NotFoundError.
     """
-    read_each_node = nodes or sequential_node_reader(conn)
     params: dict[str, object] = {"sub": sub, "sample": FAILED_DELIVERY_SAMPLE_SIZE}
-    params["failure"] = latest_time(
-        read_each_node(lambda node: fetch_value(node, _SQL.read_last_failure_time, params))
-    )
-    node_rows = read_each_node(
-        lambda node: node.execute(_SQL.read_last_success_time, params).fetchone()
-    )
-    rows = [row for row in node_rows if row]
-    if not rows:
+    params["failure"] = fetch_value(conn, _SQL.read_last_failure_time, params)
+    last_success_at: datetime | None = fetch_value(conn, _SQL.read_last_success_time, params)
+    if last_success_at is None:
         raise NotFoundError("There is no such subscription.")
-    last_success_at = latest_time(at for at, _ in rows) or min(created_at for _, created_at in rows)
-    return min(read_each_node(lambda node: _find_backlog_start(node, params, last_success_at)))
-
-
-def _find_backlog_start(
-    conn: Connection[Any], params: dict[str, object], last_success_at: datetime
-) -> datetime:
     # Deliveries that were still waiting at the last success may have failed later, so go back to
     # when the oldest of them was received.
     start = last_success_at
@@ -59,19 +43,13 @@ def _find_backlog_start(
     return start
 
 
-def find_tenant_outage_start(
-    conn: Connection[Any], tenant: str, nodes: EachNodeReader | None = None
-) -> datetime:
+def find_tenant_outage_start(conn: Connection[Any], tenant: str) -> datetime:
     """Return the earliest start of an outage among a tenant's failing subscriptions.
 
     Raises InvalidInputError if none of its deliveries has failed.
     """
     params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS_CHECKED}
-    read_each_node = nodes or sequential_node_reader(conn)
-    ids_by_node = read_each_node(
-        lambda node: fetch_column(node, _SQL.list_failing_subscriptions, params)
-    )
-    subs = {sub for node_ids in ids_by_node for sub in node_ids}
+    subs = fetch_column(conn, _SQL.list_failing_subscriptions, params)
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")
-    return min(find_endpoint_outage_start(conn, sub, nodes) for sub in subs)
+    return min(find_endpoint_outage_start(conn, sub) for sub in subs)

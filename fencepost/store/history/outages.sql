@@ -21,11 +21,11 @@ SELECT greatest(
               ORDER BY d.id DESC LIMIT %(sample)s) n))
 
 -- name: read_last_success_time
--- The start of the last minute or hour with a success before the subscription's latest failure.
+-- The start of the last minute or hour with a success before the subscription's latest failure, or else its creation.
 -- A request that times out can fail after the receiver has recovered,
 -- so successes less than one request deadline before that failure do not count.
 WITH failure AS MATERIALIZED (SELECT coalesce(%(failure)s::timestamptz, fencepost_now()) AS at)
-SELECT max(r.starts_at), s.created_at
+SELECT coalesce(max(r.starts_at), s.created_at)
   FROM webhook_subscriptions s
  CROSS JOIN failure f
  CROSS JOIN unnest(ARRAY[1, 60]) AS l(minutes)

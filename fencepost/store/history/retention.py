@@ -94,7 +94,7 @@ def delete_expired_trails(
 ) -> bool:
     """Delete a batch of trails that are older than ``keep`` and whose deliveries are gone.
 
-    A tenant that moves to another node leaves those, and so does an event too large for a batch.
+    An event that is too large for a batch leaves those.
     Returns whether more batches remain: False if no pass is due or another worker is deleting.
     """
     with conn.transaction():

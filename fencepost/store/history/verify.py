@@ -187,16 +187,6 @@ class VerificationResult:
             if self.broken[fault.rule] <= MAX_VIOLATIONS_SHOWN:
                 self.rows.setdefault(fault.rule, []).append(fault.row)
 
-    def add_node_result(self, node: str, other: VerificationResult) -> None:
-        """Add the result of one node of a fleet."""
-        if other.coverage != "all":
-            self.coverage = other.coverage
-        self.there = {what: self.there.get(what, 0) + count for what, count in other.there.items()}
-        self.judged.update(other.judged)
-        self.broken.update(other.broken)
-        for rule, rows in other.rows.items():
-            self.rows.setdefault(rule, []).extend({"node": node, **row} for row in rows)
-
 
 def verify_database(
     conn: Connection[Any],

@@ -70,7 +70,7 @@ SELECT c.delivery_id, c.seq, c.current_state, c.last_seq, c.last_state
 SELECT c.delivery_id, c.last_seq, c.last_state
   FROM compared c
  WHERE c.is_gone AND c.last_state <> ALL (%(finished)s)
-   -- When a tenant moves to another node, the old node keeps the trails of its deliveries.
+   -- Stored trails may belong to deliveries that once left for another database.
    AND NOT EXISTS (SELECT FROM webhook_departures m WHERE m.delivery_id = c.delivery_id AND m.seq = c.last_seq)
 
 -- name: delivery_tokens
@@ -183,15 +183,8 @@ SELECT e.id AS event_id, e.subscription_id
          WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)
            AND e.event_type NOT IN (SELECT p.name FROM webhook_once_private_types p)) e
  WHERE e.only_subscription_id IS NULL
-   AND ((SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
-        <= e.created_at - %(grace)s::interval
-        -- If the subscription was replicated to this node late,
-        -- it should have the events published since the owner node set its event types.
-        OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l
-             WHERE l.subscription_id = e.subscription_id)
-           AND (SELECT s.types_since > e.created_at FROM webhook_subscriptions s
-                 WHERE s.id = e.subscription_id) IS NOT TRUE
-           AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id))
+   AND (SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
+       <= e.created_at - %(grace)s::interval
    AND NOT EXISTS (SELECT FROM met d WHERE d.event_id = e.id AND d.subscription_id = e.subscription_id)
    AND NOT EXISTS (SELECT FROM waiting o WHERE o.event_id = e.id)
    AND (SELECT true FROM webhook_filtered f WHERE f.event_id = e.id AND f.subscription_id = e.subscription_id) IS NULL

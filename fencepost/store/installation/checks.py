@@ -197,21 +197,6 @@ def list_stalled_slots(conn: Connection[Any]) -> list[StalledSlot]:
     )
 
 
-def list_fleet_triggers(conn: Connection[Any]) -> list[str]:
-    """List the fleet triggers that are enabled in the right mode, as ``table.trigger``."""
-    return fetch_column(conn, _SQL.list_fleet_triggers)
-
-
-def has_no_wal_retention_limit(conn: Connection[Any]) -> bool:
-    """Return whether a replication slot may retain any amount of WAL."""
-    return bool(fetch_value(conn, _SQL.has_no_wal_retention_limit))
-
-
-def read_worker_key_checksums(conn: Connection[Any]) -> list[list[str]]:
-    """Return the checksums of each recent worker's encryption keys."""
-    return fetch_column(conn, _SQL.read_worker_key_checksums)
-
-
 def count_by_network_error(conn: Connection[Any]) -> list[DeliveriesByNetworkError]:
     """Group the last hour's deliveries by network error, most frequent first."""
     return fetch_all(conn, DeliveriesByNetworkError, _SQL.count_by_network_error)

@@ -98,14 +98,10 @@ SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead,
 
 -- name: read_standby_status
 -- Any role can count the standbys, even without the right to see their details.
--- A fleet's nodes also replicate, but are not standbys, so they are excluded.
 SELECT pg_is_in_recovery() AS is_standby,
        (SELECT reset_val::boolean FROM pg_settings WHERE name = 'default_transaction_read_only') AS is_read_only,
        current_setting('synchronous_standby_names') AS waits_for,
-       (SELECT count(*) FROM pg_stat_replication s
-         WHERE NOT EXISTS (SELECT FROM pg_replication_slots r
-                            WHERE r.active_pid = s.pid AND r.slot_name ~ '^fencepost_.+_[0-9a-f]{8}$'
-                              AND r.slot_type = 'logical')) AS standbys;
+       (SELECT count(*) FROM pg_stat_replication) AS standbys;
 
 -- name: list_stalled_slots
 SELECT r.slot_name::text AS name, k.bytes
@@ -114,22 +110,6 @@ SELECT r.slot_name::text AS name, k.bytes
                                             r.restart_lsn)::bigint AS bytes) k
  WHERE NOT r.active AND k.bytes > %(maximum)s
  ORDER BY k.bytes DESC;
-
--- name: list_fleet_triggers
--- List the fleet's triggers that are enabled in the right mode: those for replicated rows must be REPLICA or ALWAYS.
-SELECT c.relname || '.' || t.tgname
-  FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid
- WHERE starts_with(t.tgname, 'webhook_fleet_') AND c.relnamespace = current_schema()::regnamespace
-   AND CASE WHEN t.tgname IN ('webhook_fleet_guard', 'webhook_fleet_admit', 'webhook_fleet_note')
-            THEN t.tgenabled IN ('O', 'A')
-            WHEN t.tgname = 'webhook_fleet_place' THEN t.tgenabled = 'A'
-            ELSE t.tgenabled = 'R' END;
-
--- name: has_no_wal_retention_limit
-SELECT current_setting('max_slot_wal_keep_size') = '-1';
-
--- name: read_worker_key_checksums
-SELECT key_checks FROM webhook_worker_keys() WHERE key_checks IS NOT NULL;
 
 -- name: count_by_network_error
 SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error,

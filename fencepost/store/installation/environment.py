@@ -27,7 +27,6 @@ class AcceptedEnvironments:
     """The environments that a database accepts, as seen from environment ``name`` (may be empty).
 
     Attributes:
-        is_open: the original database still accepts new environments, as after an upgrade.
         is_accepted: a worker of environment ``name`` may send.
         wrong_environments: the environments of the running workers that may not send.
         is_sending: a worker that may send is running on this database, not just on its original.
@@ -35,7 +34,6 @@ class AcceptedEnvironments:
 
     name: str
     names: Sequence[str]
-    is_open: bool
     is_detached: bool
     is_accepted: bool
     wrong_environments: Sequence[str]

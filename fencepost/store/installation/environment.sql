@@ -4,14 +4,13 @@
 SELECT webhook_join_environment(%(name)s)
 
 -- name: read_accepted_environments
-SELECT %(name)s::text AS name, e.names, e.is_open, e.is_detached, e.is_accepted, e.held AS wrong_environments,
+SELECT %(name)s::text AS name, e.names, e.is_detached, e.is_accepted, e.held AS wrong_environments,
        e.is_sending
   FROM webhook_read_environment(%(name)s, %(silence)s) e
 
 -- name: accept_environment
 UPDATE webhook_environment e
-   SET names = CASE WHEN %(is_only)s THEN '{}' ELSE array_remove(e.names, %(name)s) END || %(name)s::text,
-       is_open = e.is_open AND NOT %(is_only)s
+   SET names = CASE WHEN %(is_only)s THEN '{}' ELSE array_remove(e.names, %(name)s) END || %(name)s::text
 
 -- name: count_subscriptions_and_unsent
 SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS subscriptions,

@@ -67,16 +67,18 @@ def publish_http_batch(
     conn: Connection[Any],
     batch: Sequence[tuple[HttpPublishRequest, SealedEvent]],
     *,
+    revision: str,
     stamp: bytes,
     node: str,
 ) -> tuple[bytes, list[int]]:
     """Publish in one statement. Return the current stamp and the published events' 1-based indexes.
 
-    The stamp is the version of the keys and event schemas. If ``stamp`` is stale, nothing is
-    published. See the SQL function ``webhook_publish_calls``. No event may be addressed to one
-    subscription.
+    The stamp is the version of the keys and event schemas. If ``stamp`` is stale, or the schema
+    does not serve ``revision``, nothing is published. See the SQL function
+    ``webhook_publish_calls``. No event may be addressed to one subscription.
     """
     params = {
+        "revision": revision.encode(),
         "stamp": stamp,
         "node": node.encode(),
         "token_ids": encode_uuid_array([call.token_id for call, _ in batch]),

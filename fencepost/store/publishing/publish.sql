@@ -82,8 +82,8 @@ SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place:
 -- name: publish_api_calls
 SELECT stamp, array_to_string(places, ' ')
   FROM webhook_publish_calls(
-           %(stamp)s, %(node)s, %(token_ids)s, %(event_ids)s, %(event_types)s, %(content_types)s, %(idempotency_keys)s,
-           %(sizes)s, %(key_ids)s, %(payloads)s, %(macs)s, %(tenants)s, %(refs)s, %(traceparents)s);
+           %(revision)s, %(stamp)s, %(node)s, %(token_ids)s, %(event_ids)s, %(event_types)s, %(content_types)s,
+           %(idempotency_keys)s, %(sizes)s, %(key_ids)s, %(payloads)s, %(macs)s, %(tenants)s, %(refs)s, %(traceparents)s);
 
 -- name: find_refused_event
 SELECT r.place::integer, r.refusal

@@ -3,13 +3,14 @@
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import ClassVar, Final, Protocol
+from typing import ClassVar, Final
 
 from fencepost import connections
 from fencepost.catalogue import json_schemas
 from fencepost.catalogue.json_schemas import CheckerUnavailableError, PayloadSchema
 from fencepost.connections import StatementGenerator
 from fencepost.errors import InvalidInputError, PayloadMismatchError
+from fencepost.events import NewEvent
 from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger("fencepost.publish")  # applications configure one logger for publishing
@@ -17,19 +18,6 @@ log = logging.getLogger("fencepost.publish")  # applications configure one logge
 _SQL: Final = load_named_statements("publishing/publish.sql")
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _MAX_CACHED_VALIDATORS: Final = 10_000
-
-
-class _Event(Protocol):
-    """What a check reads of a ``NewEvent``, which must stay in ``producer`` for its pickles."""
-
-    @property
-    def event_type(self) -> str: ...
-    @property
-    def payload(self) -> bytes: ...
-    @property
-    def idempotency_key(self) -> str | None: ...
-    @property
-    def tenant(self) -> str | None: ...
 
 
 @dataclass(slots=True)
@@ -46,7 +34,7 @@ class JsonSchemaCache:
     of_tests: ClassVar[dict[str, PayloadSchema]] = {}
     """The schemas that ``testing.install`` enforces in this process, by event type."""
 
-    def check_for_tests(self, event: _Event) -> None:
+    def check_for_tests(self, event: NewEvent) -> None:
         """Raise PayloadMismatchError if the payload violates a schema that tests enforce."""
         if validator := self.of_tests.get(event.event_type):
             self._refuse_if_mismatched(event, validator)
@@ -70,7 +58,7 @@ class JsonSchemaCache:
         """Return whether the cache has the type's JSON Schema, or knows that it enforces none."""
         return self.version is None or (self.version, event_type) in self.validators
 
-    def is_known_valid(self, event: _Event, document: object) -> bool:
+    def is_known_valid(self, event: NewEvent, document: object) -> bool:
         """Return whether the cache proves the payload valid. ``document`` is its parsed JSON."""
         if self.version is None:
             return True
@@ -80,13 +68,13 @@ class JsonSchemaCache:
         except KeyError, ImportError, InvalidInputError, CheckerUnavailableError:
             return False
 
-    def check(self, event: _Event) -> StatementGenerator[None]:
+    def check(self, event: NewEvent) -> StatementGenerator[None]:
         """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
         if validator := (yield from self._load_validator_unless_repeated(event)):
             self._refuse_if_mismatched(event, validator)
 
     async def check_without_blocking(
-        self, event: _Event, document: object, run: connections.AsyncStatementRunner
+        self, event: NewEvent, document: object, run: connections.AsyncStatementRunner
     ) -> None:
         """Like ``is_known_valid`` and then ``check``, but wait for a child process in a thread."""
         cached = self.cached_validator(event.event_type)
@@ -101,7 +89,7 @@ class JsonSchemaCache:
             await asyncio.to_thread(self._refuse_if_mismatched, event, validator)
 
     def _load_validator_unless_repeated(
-        self, event: _Event
+        self, event: NewEvent
     ) -> StatementGenerator[PayloadSchema | None]:
         # Reread the event type's JSON Schema: a stale cache must not reject an event.
         validator = yield from self.load_validator(event.event_type)
@@ -113,7 +101,7 @@ class JsonSchemaCache:
         ((is_used,),) = yield _SQL.is_idempotency_key_used, parameters
         return None if is_used else validator
 
-    def _refuse_if_mismatched(self, event: _Event, validator: PayloadSchema) -> None:
+    def _refuse_if_mismatched(self, event: NewEvent, validator: PayloadSchema) -> None:
         """Raise PayloadMismatchError. What cannot be checked here is left for workers to note."""
         mismatch = None
         try:

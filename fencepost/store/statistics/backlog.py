@@ -4,7 +4,7 @@ Counts are capped or sampled, so their cost does not grow with the number of del
 ``sub`` is optional, None means all subscriptions.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, cast
@@ -15,12 +15,6 @@ from psycopg.rows import dict_row
 
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.stats.figures import TimeWindow
-from fencepost.store.each_node import (
-    earliest_time,
-    latest_time,
-    merge_node_mappings,
-    sum_capped_counts,
-)
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value, read_database_time
 from fencepost.store.statistics.figures import (
@@ -83,17 +77,6 @@ class BacklogCounts:
         """The unfinished deliveries and the events that await fan-out."""
         return self.unfinished + self.in_outbox
 
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[BacklogCounts]) -> BacklogCounts:
-        """Add up the backlogs of several nodes."""
-        counts = (*BACKLOG_COUNT_FIELDS, "queued", "in_outbox", "dead")
-        return cls(
-            **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
-            oldest_due_at=earliest_time(part.oldest_due_at for part in parts),
-            next_due_at=earliest_time(part.next_due_at for part in parts),
-            oldest_dead_at=earliest_time(part.oldest_dead_at for part in parts),
-        )
-
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionBacklog:
@@ -112,18 +95,6 @@ class SubscriptionBacklog:
         """The waiting deliveries, unless they are paused."""
         return self.waiting - self.paused
 
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[SubscriptionBacklog]) -> SubscriptionBacklog:
-        """Merge one subscription's backlogs from several nodes."""
-        return cls(
-            parts[0].id,
-            **_sum_capped_fields(
-                parts,
-                ("waiting", "paused", "sleeping", "down", "on_hold", "dead"),
-                COUNT_CAP_PER_SUBSCRIPTION,
-            ),
-        )
-
 
 @dataclass(frozen=True, slots=True)
 class DueDeliveryCount:
@@ -133,25 +104,6 @@ class DueDeliveryCount:
     count: int
     since: datetime
 
-    @classmethod
-    def merge_from_nodes(
-        cls, parts: Sequence[Sequence[DueDeliveryCount]]
-    ) -> Sequence[DueDeliveryCount]:
-        """Add up several nodes' counts by subscription, largest first."""
-
-        def sum_node_counts(node_counts: Sequence[DueDeliveryCount]) -> DueDeliveryCount:
-            since = min(each.since for each in node_counts)
-            return replace(
-                node_counts[0],
-                since=since,
-                **_sum_capped_fields(node_counts, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
-            )
-
-        rows = merge_node_mappings(
-            sum_node_counts, ({row.id: row for row in part} for part in parts)
-        )
-        return sorted(rows.values(), key=lambda row: (-row.count, row.since, row.id))
-
 
 @dataclass(frozen=True, slots=True)
 class FencedWriteCount:
@@ -160,21 +112,6 @@ class FencedWriteCount:
     count: int
     last_at: datetime | None
     last_id: UUID | None = None  # the delivery of the latest fenced write
-
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[FencedWriteCount]) -> FencedWriteCount:
-        """Add up the fenced writes of several nodes."""
-        last_at = latest_time(part.last_at for part in parts)
-        last_id = next((part.last_id for part in parts if part.last_at == last_at), None)
-        return cls(
-            last_at=last_at,
-            last_id=last_id,
-            **_sum_capped_fields(parts, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
-        )
-
-
-def _sum_capped_fields(parts: Sequence[object], names: Iterable[str], cap: int) -> dict[str, Any]:
-    return {name: sum_capped_counts((getattr(part, name) for part in parts), cap) for name in names}
 
 
 def read_backlog(

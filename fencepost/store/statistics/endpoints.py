@@ -1,6 +1,5 @@
 """How endpoints have answered: last responses, failure streaks, and the causes of failures."""
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -16,7 +15,6 @@ from fencepost.deliveries.states import State
 from fencepost.health.causes import MostWidespreadCauses, causes_from_tallies
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
-from fencepost.store.each_node import earliest_time, latest_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
@@ -66,22 +64,6 @@ class SubscriptionHealth:
     at: datetime | None
     changed_at: datetime | None = None  # when the subscription was last edited
 
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
-        """Merge one subscription's health from several nodes. A pause on any node counts."""
-        response_times = [(part.at, place) for place, part in enumerate(parts) if part.at]
-        streaks = []
-        for part in parts:
-            last_success_at = None if part.failing_since else part.at
-            streaks.append(FailureStreak(part.id, part.failing_since, last_success_at, part.at))
-        latest_index = max(response_times)[1] if response_times else 0
-        return replace(
-            parts[latest_index],
-            paused_at=earliest_time(part.paused_at for part in parts),
-            tenant_paused_at=parts[0].tenant_paused_at,
-            failing_since=FailureStreak.merge_from_nodes(streaks).failing_since,
-        )
-
 
 @dataclass(frozen=True, slots=True)
 class FailureStreak:
@@ -90,23 +72,6 @@ class FailureStreak:
     id: UUID
     failing_since: datetime | None
     last_success_at: datetime | None
-    last_failure_at: datetime | None  # None unless the subscription is failing
-
-    @classmethod
-    def merge_from_nodes(cls, parts: Sequence[FailureStreak]) -> FailureStreak:
-        """Merge the streaks from several nodes. A success on any node ends earlier failures."""
-
-        def failing_since_on_node(part: FailureStreak) -> datetime | None:
-            success = latest_time(other.last_success_at for other in parts if other is not part)
-            is_over = success and part.last_failure_at and part.last_failure_at < success
-            return None if is_over else latest_time((part.failing_since, success))
-
-        return cls(
-            parts[0].id,
-            earliest_time(failing_since_on_node(part) for part in parts if part.failing_since),
-            latest_time(part.last_success_at for part in parts),
-            latest_time(part.last_failure_at for part in parts),
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,19 +81,6 @@ class HttpStatusCount:
     status: int | None
     count: int
     error: str | None = None
-
-    @classmethod
-    def merge_from_nodes(
-        cls, parts: Sequence[Sequence[HttpStatusCount]]
-    ) -> Sequence[HttpStatusCount]:
-        """Add up several nodes' counts by status and error, most frequent first."""
-        counts = Counter[tuple[int | None, str | None]]()
-        for part in parts:
-            counts.update({(row.status, row.error): row.count for row in part})
-        rows = [cls(status, count, error) for (status, error), count in counts.items()]
-        return sorted(
-            rows, key=lambda row: (-row.count, row.status or 1000, not row.error, row.error)
-        )
 
 
 def read_failure_streaks(

@@ -60,10 +60,6 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
 -- The time of the last success is not indexed.
 -- It is exact if the success is among the newest deliveries; otherwise the rollups give its minute or hour.
 SELECT o.id, f.began_at AS failing_since,
-       CASE WHEN f.began_at IS NOT NULL THEN (
-           SELECT coalesce(d.dead_at, d.updated_at) FROM webhook_deliveries d
-            WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id AND NOT fencepost_is_test(d.event_type)
-            ORDER BY d.id DESC LIMIT 1) END AS last_failure_at,
        greatest(recent.at, (
            SELECT max(r.starts_at)
              FROM unnest(ARRAY[1, 60]) AS l(minutes)

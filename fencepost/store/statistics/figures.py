@@ -34,7 +34,6 @@ from fencepost.stats.figures import (
     TimeSeries,
     TimeWindow,
 )
-from fencepost.store.each_node import EachNodeReader
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value, read_database_time
@@ -322,27 +321,15 @@ def resolve_time_window(
     return TimeWindow(cast("datetime", bounds.since or end - DEFAULT_STATS_WINDOW), end)
 
 
-def sum_stats_across_nodes(
-    on_each_node: EachNodeReader, window: TimeWindow, sub: UUID | None, tenant: str | None
+def read_stats(
+    conn: Connection[Any], window: TimeWindow, sub: UUID | None, tenant: str | None
 ) -> Stats:
-    """Add up a window's statistics from several nodes. The result is as of the slowest node.
-
-    All nodes read the same hours from their rollups, because a tenant's deliveries move with it
-    while their rollups stay. A node whose rollups begin later had no deliveries before then.
-    """
-    spans, times = zip(
-        *on_each_node(lambda conn: _rolled_up_part_of_window(conn, window, sub, tenant)),
-        strict=True,
-    )
-    hours = TimeWindow(min(span.since for span in spans), min(span.until for span in spans))
-    parts = on_each_node(
-        lambda conn: (
-            _count_deliveries_by_state(conn, window, hours, sub, tenant),
-            read_counters_and_histograms(conn, window, sub, tenant=tenant),
-        )
-    )
-    states = {state: max(0, sum(counts[state] for counts, _ in parts)) for state in State}
-    return Stats(window, sub, min(times), states, DeliveryMetrics.sum_of(part for _, part in parts))
+    """Return a window's statistics, and the current states of the deliveries created in it."""
+    hours, as_of = _rolled_up_part_of_window(conn, window, sub, tenant)
+    counts = _count_deliveries_by_state(conn, window, hours, sub, tenant)
+    states = {state: max(0, counts[state]) for state in State}
+    metrics = read_counters_and_histograms(conn, window, sub, tenant=tenant)
+    return Stats(window, sub, as_of, states, metrics)
 
 
 def _rolled_up_part_of_window(
@@ -370,8 +357,8 @@ def _count_deliveries_by_state(
 ) -> Counter[State]:
     """Count the deliveries created in a window by their current state.
 
-    DELIVERED is the total minus all other states, and can be negative on a node that a tenant moved
-    to. The total comes from the rollups for ``hours``, and from an index for the time before them.
+    DELIVERED is the total minus all other states, and is negative if the rollups lack deliveries.
+    The total comes from the rollups for ``hours``, and from an index for the time before them.
     Only the first minute and the last two hours are counted row by row.
     """
     subs = (sub,) if sub else ()

@@ -84,14 +84,6 @@ def list_overdue_deliveries(
     return fetch_all(conn, OverdueDelivery, query, params)
 
 
-def merge_overdue_deliveries(
-    parts: Sequence[Sequence[OverdueDelivery]],
-) -> Sequence[OverdueDelivery]:
-    """Merge the nodes' overdue deliveries, listing one that is moving between nodes only once."""
-    rows = {row.id: row for part in parts for row in part}
-    return sorted(rows.values(), key=lambda row: (row.next_attempt_at, row.id))
-
-
 def _sub_and_tenant_filter_sql(
     sub: UUID | None, tenant: str | None
 ) -> tuple[sql.Composed, dict[str, Any]]:
