@@ -1,5 +1,5 @@
 # These alerts fire on sustained problems, not single failures. docs/guides/monitoring.md has what to check for each.
-# Every dashboard process reports the same series, hence max(). The label fleet_node exists only in a fleet.
+# Every dashboard process reports the same series, hence max().
 groups:
   - name: fencepost
     rules:
@@ -18,25 +18,25 @@ groups:
         annotations:
           summary: No worker of the job {{ $labels.job }} can write to PostgreSQL, so they send nothing.
       - alert: FencepostNoWorker
-        expr: max by (fleet_node) (fencepost_workers) == 0
+        expr: max(fencepost_workers) == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: No worker is alive{{ with $labels.fleet_node }} for node {{ . }}{{ end }}, so nothing is sent.
+          summary: No worker is alive, so nothing is sent.
       - alert: FencepostQueueAge
-        expr: max by (fleet_node) (fencepost_oldest_due_seconds) > 60
+        expr: max(fencepost_oldest_due_seconds) > 60
         for: 5m
         labels: {severity: page}
         annotations:
           summary: A delivery has waited for {{ $value | humanizeDuration }} to be sent.
       - alert: FencepostOutboxAge
-        expr: max by (fleet_node) (fencepost_outbox_oldest_seconds) > 60
+        expr: max(fencepost_outbox_oldest_seconds) > 60
         for: 2m
         labels: {severity: page}
         annotations:
           summary: An event has waited for {{ $value | humanizeDuration }} for fan-out.
       - alert: FencepostKeyMissing
-        expr: max by (fleet_node) (fencepost_deliveries_without_key) > 0
+        expr: max(fencepost_deliveries_without_key) > 0
         for: 2m
         labels: {severity: page}
         annotations:
@@ -49,31 +49,31 @@ groups:
         annotations:
           summary: Deliveries of {{ $value | humanize }} subscriptions are blocked by {{ $labels.reason }}.
       - alert: FencepostFailures
-        expr: sum(max by (fleet_node) (rate(fencepost_failed_total[10m]))) / sum(max by (fleet_node) (rate(fencepost_attempts_total[10m]))) > 0.5
+        expr: max(rate(fencepost_failed_total[10m])) / max(rate(fencepost_attempts_total[10m])) > 0.5
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: More than half of all attempts fail.
       - alert: FencepostDeadLetters
-        expr: sum(max by (fleet_node) (fencepost_recent_dead_letters)) > 100
+        expr: max(fencepost_recent_dead_letters) > 100
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} dead letters from the last hour remain."
       - alert: FencepostLeaseExpiries
-        expr: sum(max by (fleet_node) (increase(fencepost_lease_expiries_total[15m]))) > 10
+        expr: max(increase(fencepost_lease_expiries_total[15m])) > 10
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: Workers are dying, freezing or losing the database. Receivers may see requests twice.
       - alert: FencepostOldTransaction
-        expr: max by (fleet_node) (fencepost_oldest_transaction_seconds) > 1800
+        expr: max(fencepost_oldest_transaction_seconds) > 1800
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: A transaction has been open for {{ $value | humanizeDuration }}, which blocks vacuum.
       - alert: FencepostClockWrong
-        expr: max by (fleet_node) (fencepost_clock_skew_seconds) > 30
+        expr: max(fencepost_clock_skew_seconds) > 30
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -91,13 +91,13 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} API tokens that are in use expire soon, or have expired."
       - alert: FencepostFiguresBehind
-        expr: max by (fleet_node) (fencepost_figures_behind_seconds) > 300
+        expr: max(fencepost_figures_behind_seconds) > 300
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: Workers are behind on statistics, which are {{ $value | humanizeDuration }} old.
       - alert: FencepostRetentionBehind
-        expr: max by (fleet_node) (fencepost_retention_behind_seconds) > 10800
+        expr: max(fencepost_retention_behind_seconds) > 10800
         for: 1h
         labels: {severity: ticket}
         annotations:
@@ -122,30 +122,3 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Source {{ $labels.source }} has {{ $value }} refused rows.
-  - name: fencepost-fleet
-    rules:
-      - alert: FencepostNodeAway
-        expr: max by (fleet_node) (fencepost_node_up) == 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: Node {{ $labels.fleet_node }} cannot be reached.
-      - alert: FencepostSlotLost
-        expr: max by (fleet_node) (fencepost_node_slot_lost) == 1
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: Node {{ $labels.fleet_node }} has lost its replication slot, so it gets no changes to the configuration.
-      - alert: FencepostCopiesStale
-        # Workers keep the age low, so FencepostNoWorker covers a node without any.
-        expr: max by (fleet_node) (fencepost_node_copy_age_seconds) > 60 and max by (fleet_node) (fencepost_workers) > 0
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: The configuration on node {{ $labels.fleet_node }} is {{ $value | humanizeDuration }} old.
-      - alert: FencepostWalHeld
-        expr: max by (fleet_node) (fencepost_node_slot_wal_bytes) > 1024 ^ 3
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: The owner keeps {{ $value | humanize1024 }}B of WAL for node {{ $labels.fleet_node }}.

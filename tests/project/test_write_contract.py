@@ -19,7 +19,7 @@ def find_writes():
         "from fencepost.store.history.events import erase_event as erase; partial(erase)",
         "import fencepost.store.history.old_records as old; old.delete_old(conn)",
         "from fencepost.store.installation import uninstall; uninstall.drop_installed_objects()",
-        "from fencepost.store.fleet.moves import TenantMover; TenantMover(url)",
+        "from fencepost.demo.live import LiveDemo; LiveDemo(url)",
         "conn.execute('DELETE FROM webhook_users')",
         "QUERY = f'UPDATE {table} SET name = 1'",
         "_SQL = load('history/audit.sql'); conn.execute(_SQL.write_audit_entry)",

@@ -38,7 +38,10 @@ def programs(fencepost):
     with ExitStack() as stack:
         url = replace(fencepost, stack=stack).start_dashboard()
         yield SimpleNamespace(
-            worker=fencepost.start_worker("one", worker_bind=worker, lease_seconds=3),
+            # Its settings forbid the receivers to tenants, which blocks their deliveries.
+            worker=fencepost.start_worker(
+                "one", worker_bind=worker, lease_seconds=3, tenant_allow_networks="127.0.0.2/32"
+            ),
             dashboard=stack,
             addresses=(url.removeprefix("http://"), worker),
         )
@@ -124,10 +127,11 @@ def test_a_rule_pages_when_the_database_all_workers_or_all_dashboards_are_gone(
         pages_for("FencepostDown", "FencepostWorkersCutOff")
         postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
     pages_for()
-    fencepost.run("subscription", "add", "shop", "https://shop.example.test", "--tenant", "acme")
-    fencepost.rows("INSERT INTO webhook_residents VALUES ('acme', 'leaving') RETURNING tenant")
+    receiver = fencepost.start_receiver("shop", "200")
+    fencepost.run("subscription", "add", "shop", receiver.url, "--tenant", "acme")
+    fencepost.rows("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
     pages_for("FencepostDeliveriesBlocked")
-    fencepost.rows("DELETE FROM webhook_residents RETURNING tenant")
+    fencepost.run("subscription", "remove", "shop", "--tenant", "acme", "--yes")
     programs.worker.send(signal.SIGTERM)
     pages_for("FencepostNoWorker")
     programs.dashboard.close()
