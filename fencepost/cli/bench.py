@@ -62,10 +62,7 @@ _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
     ),
 )
 @click.option(
-    "--transport",
-    type=click.Choice(["native", "requests", "curl"]),
-    default="native",
-    help="HTTP client.",
+    "--transport", type=click.Choice(["native", "requests"]), default="native", help="HTTP client."
 )
 @click.option("--workers", type=click.IntRange(1, 64), default=1, help="Worker processes to run.")
 @click.option(

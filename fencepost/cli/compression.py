@@ -13,8 +13,8 @@ from fencepost.store.publishing import compression
 def compression_command() -> None:
     """Choose whether payloads are stored compressed.
 
-    A new installation compresses, and an upgraded one waits for `on`. Receivers get the same bytes
-    either way. Changing it takes the login that migrates, and every node of a fleet.
+    A new installation compresses. Receivers get the same bytes either way. Changing it takes the
+    login that migrates.
     """
 
 
@@ -23,7 +23,7 @@ def compression_command() -> None:
 def show(*, as_json: bool) -> None:
     """Show whether this database compresses new payloads."""
     with open_session() as db:
-        is_on = bool(compression.read_choice(db.conn))
+        is_on = compression.read_choice(db.conn)
     if as_json:
         print_json({"on": is_on})
     else:

@@ -9,9 +9,7 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost.cli.filtering import (
-    all_nodes_option,
-    build_filter_and_limit_nodes,
-    choose_nodes_to_query,
+    build_filter,
     delivery_filter_options,
     pagination_options,
     print_deliveries,
@@ -31,15 +29,9 @@ from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
-from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
 from fencepost.store.configuration.tenant_names import read_tenant_name, read_tenant_names
-from fencepost.store.history.deliveries import (
-    MAX_SEARCH_HITS,
-    SearchHit,
-    get_delivery,
-    list_event_deliveries,
-)
+from fencepost.store.history.deliveries import MAX_SEARCH_HITS, SearchHit, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.text import format_count_with_noun, format_duration
 
@@ -54,17 +46,14 @@ _DELIVERY_ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.U
 )
 @click.argument("text")
 @tenant_option("Search only what belongs to this tenant.")
-@all_nodes_option
 @json_option
-def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: bool) -> None:
+def search_command(text: str, tenant: str | None, *, as_json: bool) -> None:
     """Search by reference, id, idempotency key or name.
 
     Also finds events that have no delivery. A reference must match in full.
     """
     with open_session(require=("keys",)) as db:
-        tenants = [] if tenant is None else [check_tenant_id(tenant)]
-        choose_nodes_to_query(db, tenants, all_nodes=all_nodes)
-        hits = ops.deliveries.search_all_nodes(db, text, tenant=tenant).hits
+        hits = ops.deliveries.search(db, text, tenant=tenant).hits
         outcomes = [] if as_json else [_describe_outcome(db, hit) for hit in hits]
         tenant_names = read_tenant_names(db.conn, (hit.tenant for hit in hits))
         explanation = None if hits else ops.sources.explain_refused_event(db, text)
@@ -79,7 +68,7 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         from fencepost import shapes
         from fencepost.shapes.convert import json_from_attributes
 
-        print_json({"data": [json_from_attributes(shapes.Found, hit) for hit in hits]})
+        print_json({"data": [json_from_attributes(shapes.SearchResult, hit) for hit in hits]})
         return
     rows = [
         (hit.kind, hit.id, hit.label, hit.at, outcome)
@@ -99,8 +88,7 @@ def _describe_outcome(db: Session, hit: SearchHit) -> str | None:
         scope = DeliveryFilter(id=(UUID(hit.id),))
         deliveries = ops.deliveries.list_delivery_page(db, scope, limit=1).rows
     elif hit.kind == "event":
-        of_nodes = db.run_on_each_node(lambda conn: list_event_deliveries(conn, UUID(hit.id)))
-        deliveries = [each for of_node in of_nodes for each in of_node]
+        deliveries = list_event_deliveries(db.conn, UUID(hit.id))
     else:
         return None
     counts = Counter(
@@ -135,7 +123,7 @@ def delivery_command() -> None:
 def list_(**options: object) -> None:
     """List deliveries, newest first."""
     with open_session() as db:
-        print_deliveries(db, build_filter_and_limit_nodes(db, options), options)
+        print_deliveries(db, build_filter(db, options), options)
 
 
 @delivery_command.command(
@@ -149,7 +137,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     ID is a delivery id, or the id of an event that has exactly one delivery.
     """
     with open_session() as db:
-        id_ = _switch_to_delivery_node(db, delivery_id)
+        id_ = _resolve_to_delivery_id(db.conn, delivery_id)
         with db.snapshot_transaction():
             details = read_detailed_delivery(db.conn, id_)
             tenant_name = read_tenant_name(db.conn, details.delivery.tenant)
@@ -185,14 +173,6 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         click.echo(line)
     click.echo()
     click.echo(_format_time_breakdown(timeline))
-
-
-def _switch_to_delivery_node(db: Session, id_: UUID) -> UUID:
-    """Resolve a delivery or event id to a delivery id, and switch the session to its node."""
-    db.switch_to_node(
-        db.find_node_where(lambda conn: get_delivery(conn, _resolve_to_delivery_id(conn, id_)))
-    )
-    return _resolve_to_delivery_id(db.conn, id_)
 
 
 def _resolve_to_delivery_id(conn: Connection[Any], id_: UUID) -> UUID:
@@ -239,7 +219,7 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     """
     with open_session() as db:
         delivery = ops.deliveries.replay_one_delivery(
-            db, _switch_to_delivery_node(db, delivery_id), reason=reason
+            db, _resolve_to_delivery_id(db.conn, delivery_id), reason=reason
         )
         is_on_hold = read_detailed_delivery(db.conn, delivery.id, limit=1).about.is_on_hold
     outcome = "waits: its type is on hold" if is_on_hold else "is due now; a worker will send it"
@@ -260,7 +240,7 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     """
     with open_session() as db:
         delivery = ops.deliveries.discard_one_delivery(
-            db, _switch_to_delivery_node(db, delivery_id), reason=reason
+            db, _resolve_to_delivery_id(db.conn, delivery_id), reason=reason
         )
     _print_replayed_or_discarded(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 

@@ -129,7 +129,7 @@ def _start_example_shop(services: RunningServices, environ: dict[str, str], port
 
 def _seed_database(receivers: ReceiverServer, settings: Settings) -> None:
     connect = partial(open_cli_connection, settings)
-    setup.seed_database(connect, settings, receivers, actor=audit_actor_name(), say=print_to_stderr)
+    setup.seed_database(connect, settings, receivers, actor=audit_actor_name())
 
 
 def _print_portal_links(services: RunningServices) -> None:

@@ -2,16 +2,17 @@
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 import click
+from psycopg import Rollback
 
 from fencepost import operations as ops
 from fencepost.cli.filtering import (
-    build_filter_and_limit_nodes,
+    build_filter,
     dlq_filter_options,
     note_if_period_is_empty,
     pagination_options,
@@ -19,7 +20,7 @@ from fencepost.cli.filtering import (
 )
 from fencepost.cli.replay import explain_auto_pause
 from fencepost.cli.root import CommandWithExamples, GroupWithExamples
-from fencepost.cli.session import DeliberateRollbackError, Session, open_session
+from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
     ProgressCallback,
     combine_options,
@@ -35,7 +36,7 @@ from fencepost.deliveries.explanation import summarize_skip_reasons
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, is_of_unsent
-from fencepost.errors import ConflictError, NodeUnreachableError
+from fencepost.errors import ConflictError
 from fencepost.models import BulkAction, Discard, Replay
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.sending import bulk
@@ -67,11 +68,16 @@ def _confirm_and_start_action[BulkActionT: BulkAction](
 
     On a dry run, or if nothing is eligible, the draft is rolled back and returned.
     """
-    with db.transaction_on_each_node():
-        action = draft()
+    with ExitStack() as stack:
+        stack.enter_context(db.transaction())
+        try:
+            action = draft()
+        except ConflictError:
+            stack.close()  # commit, so that the audit log keeps the refusal
+            raise
         is_empty = not action.eligible and not is_of_unsent(action)
         if dry_run or is_empty:
-            raise DeliberateRollbackError
+            raise Rollback
     note = " This is a dry run, so nothing is changed." if dry_run else ""
     print_to_stderr(describe(action) + note)
     if dry_run or is_empty:
@@ -125,9 +131,7 @@ def _dead_letter_filter(
     db: Session, filters: Mapping[str, Any], *, is_strict: bool = False
 ) -> DeliveryFilter:
     return replace(
-        build_filter_and_limit_nodes(db, filters, is_strict=is_strict),
-        state=(State.DLQ,),
-        discarded=False,
+        build_filter(db, filters, is_strict=is_strict), state=(State.DLQ,), discarded=False
     )
 
 
@@ -306,7 +310,7 @@ def _show_replay_progress(db: Session, started: Replay) -> Replay:
         started, f"Queuing{_word_again_unless_backfill(started)}"
     ) as show:
         while True:
-            action = ops.bulk.get_merged_action(db, Replay, started.id)
+            action = ops.bulk.get_action(db, Replay, started.id)
             if action.state not in ("RUNNING", "PAUSED"):
                 break
             show(action.requeued + action.skipped)
@@ -327,15 +331,9 @@ def _show_replay_progress(db: Session, started: Replay) -> Replay:
 
 
 def _raise_if_action_failed[BulkActionT: BulkAction](action: BulkActionT) -> BulkActionT:
-    """Return the bulk action, or raise if it failed or one of its nodes is unreachable."""
-    name = bulk.action_kind_and_id(action)
+    """Return the bulk action, or raise if it failed."""
     if action.state == "FAILED":
-        raise ConflictError(f"{name} failed: {action.failure}")
-    if action.unreachable_nodes:
-        nodes = " and ".join(action.unreachable_nodes)
-        raise NodeUnreachableError(
-            f"{name} is not finished on node {nodes}; it continues when that is back."
-        )
+        raise ConflictError(f"{bulk.action_kind_and_id(action)} failed: {action.failure}")
     return action
 
 
@@ -351,7 +349,7 @@ def _raise_if_action_failed[BulkActionT: BulkAction](action: BulkActionT) -> Bul
 @click.option(
     "--unsent",
     is_flag=True,
-    help="Also discard what is queued, awaits fan-out or waits in a source, on all nodes. Needs"
+    help="Also discard what is queued, awaits fan-out or waits in a source. Needs"
     " --event-type and --from; times are those of publishing.",
 )
 def discard(*, unsent: bool, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None:  # noqa: ANN401
@@ -364,7 +362,7 @@ def discard(*, unsent: bool, dry_run: bool, yes: bool, as_json: bool, **options:
     with open_session() as db:
         if unsent:
             make = ops.bulk.draft_unsent_discard
-            scope = build_filter_and_limit_nodes(db, options | {"all_nodes": True})
+            scope = build_filter(db, options)
         else:
             make = ops.bulk.draft_discard
             scope = _dead_letter_filter(db, options, is_strict=True)
@@ -411,7 +409,7 @@ def _run_discard_to_end(db: Session, started: Discard) -> Discard:
             if (action, ops.bulk.read_unsent_counts(db, action)) != before:
                 continue
             # The remaining deliveries are locked or leased, and only a worker ends a lease.
-            if is_of_unsent(action) and not all(db.run_on_each_node(is_any_worker_alive)):
+            if is_of_unsent(action) and not is_any_worker_alive(db.conn):
                 print_to_stderr("The rest is leased or locked. Workers discard it when they start.")
                 break
             sleeper.wait(_PROGRESS_POLL_SECONDS)

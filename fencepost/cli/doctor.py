@@ -20,7 +20,6 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
     Checks settings, keys, database, rights, environment, replication, clocks, schema, workers and
     their jobs, sources, outbox, leases, the health of subscriptions, outbound connections, client
     certificates, API tokens, single sign-on and table bloat, and suggests fixes. Changes nothing.
-    In a fleet it checks every node, and sets one mark on the owner to see that it arrives.
 
     Exits with 1 if it finds a problem, and with 0 if there are only warnings.
     """
@@ -37,17 +36,13 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
 def format_finding(finding: DoctorFinding) -> str:
     """Return a finding as one line."""
     fix = "" if finding.fix is None else f". Fix: {finding.fix}"
-    node = "" if finding.node is None else f"node {finding.node}: "
-    return escape_to_one_line(
-        f"{finding.level:<7}  {node}{finding.subject}: {finding.message}{fix}"
-    )
+    return escape_to_one_line(f"{finding.level:<7}  {finding.subject}: {finding.message}{fix}")
 
 
 def _as_json(finding: DoctorFinding) -> dict[str, str | None]:
-    fields = {
+    return {
         "level": finding.level,
         "subject": finding.subject,
         "message": finding.message,
         "mend": finding.fix,
     }
-    return fields | {"node": finding.node} if finding.node else fields

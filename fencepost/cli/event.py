@@ -17,20 +17,12 @@ from fencepost.cli.terminal import (
     require_typed_confirmation,
     yes_option,
 )
-from fencepost.errors import (
-    KeyUnavailableError,
-    SettingsError,
-    UndecryptableError,
-)
+from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 from fencepost.models import source_name_from_event_host
 from fencepost.shapes.convert import event_json
 from fencepost.store.configuration.tenant_names import read_tenant_name
 from fencepost.store.history.deliveries import list_event_deliveries
-from fencepost.store.history.events import (
-    get_event,
-    read_decrypted_refs,
-    read_payload_check_failure,
-)
+from fencepost.store.history.events import read_decrypted_refs, read_payload_check_failure
 from fencepost.store.sending.bodies import list_filter_rejections
 from fencepost.traces import extract_trace_id
 
@@ -48,8 +40,7 @@ def event_command() -> None:
 def show(event_id: UUID, *, as_json: bool) -> None:
     """Show an event and its deliveries, without the payload."""
     with open_session() as db:
-        ops.deliveries.switch_to_event_node(db, event_id)
-        event = get_event(db.conn, event_id)
+        event = ops.deliveries.get_event(db, event_id)
         deliveries = list_event_deliveries(db.conn, event_id)
         names = subscription_names_by_id(db, deliveries)
         refs = _read_refs_or_empty(db, event_id)

@@ -96,7 +96,7 @@ def import_(
     with open_session() as db:
         result = ops.event_types.import_event_types(db, contents, dry_run=dry_run)
     if as_json:
-        print_json(json_from_attributes(shapes.Imported, result))
+        print_json(json_from_attributes(shapes.ImportResult, result))
         return
     for sign, names in (("+", result.added), ("~", result.updated)):
         for name in names:
@@ -111,7 +111,7 @@ def import_(
 def list_(*, as_json: bool) -> None:
     """List the described types by group, and then those that were only published."""
     with open_snapshot_session() as db:
-        entries = ops.statistics.query_nodes_and_merge(db, store.list_catalogue_entries)
+        entries = store.list_catalogue_entries(db.conn)
     if as_json:
         data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
@@ -148,7 +148,7 @@ def _short_summary_with_tags(entry: EventTypeWithUsage) -> str:
 def show(name: str, *, as_json: bool) -> None:
     """Show a type with its example and schema."""
     with open_snapshot_session() as db:
-        entry = store.get_catalogue_entry(db.conn, name, ops.statistics.make_node_query_runner(db))
+        entry = store.get_catalogue_entry(db.conn, name)
     _print_event_type(entry, as_json=as_json)
     for field, value in (("example", entry.example), ("schema", entry.schema)):
         if value is not None and not as_json:
@@ -168,19 +168,17 @@ def add(*, as_json: bool, **options: object) -> None:
     """Describe a type. Import a file to give it an example or a schema."""
     with open_session() as db:
         entry = ops.event_types.add_event_type(db, _fields_from_options(options))
-        entry = ops.event_types.with_fleet_usage(db, entry)
     _print_event_type(entry, as_json=as_json)
 
 
 @event_type_command.command(
-    "edit", also="update", examples=("fencepost event-type edit invoice.paid --validation refuse",)
+    "edit", examples=("fencepost event-type edit invoice.paid --validation refuse",)
 )
 @combine_options(_EVENT_TYPE_ARGUMENT, _FIELD_OPTIONS, json_option)
 def edit(name: str, *, as_json: bool, **options: object) -> None:
     """Change a described type. Import a file to change its example or schema."""
     with open_session() as db:
         entry = ops.event_types.update_event_type(db, name, _fields_from_options(options))
-        entry = ops.event_types.with_fleet_usage(db, entry)
     _print_event_type(entry, as_json=as_json)
 
 

@@ -1,6 +1,6 @@
 """Filter options and paginated output, shared by ``delivery`` and ``dlq``."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, timedelta
 from functools import partial
 from typing import Any, Final
@@ -21,7 +21,6 @@ from fencepost.deliveries.filters import FILTER_PARAMETERS, DeliveryFilter, Filt
 from fencepost.deliveries.pagination import CursorCodec
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Delivery, ErrorClass
 from fencepost.store.configuration.subscriptions import (
     get_subscription,
@@ -65,15 +64,11 @@ def _make_list_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]
     )
 
 
-all_nodes_option = click.option(
-    "--all-nodes", is_flag=True, help="Cover every node of a fleet, not only this one."
-)
 delivery_filter_options = combine_options(
-    *map(_make_list_filter_option, FILTER_PARAMETERS.values()), all_nodes_option
+    *map(_make_list_filter_option, FILTER_PARAMETERS.values())
 )
 dlq_filter_options = combine_options(
-    *(_make_list_filter_option(each) for each in FILTER_PARAMETERS.values() if each.is_for_dlq),
-    all_nodes_option,
+    *(_make_list_filter_option(each) for each in FILTER_PARAMETERS.values() if each.is_for_dlq)
 )
 pagination_options = combine_options(
     click.option("--limit", type=click.IntRange(1, 200), default=50, help="Rows per page."),
@@ -88,10 +83,10 @@ _CURSOR_SIGNING_KEY: Final = b"a place in a list of the command line"
 """Signs page cursors. No secret: CLI users read the database, but may lack the dashboard's key."""
 
 
-def build_filter_and_limit_nodes(
+def build_filter(
     db: Session, options: Mapping[str, Any], *, is_strict: bool = False
 ) -> DeliveryFilter:
-    """Build a filter from ``delivery_filter_options``, and limit the session to the relevant nodes.
+    """Build a filter from ``delivery_filter_options``.
 
     An unknown tenant prints a note. With ``is_strict``, raise if every named tenant is unknown.
     """
@@ -118,9 +113,6 @@ def build_filter_and_limit_nodes(
         raise click.BadParameter(str(error), param_hint=hint) from error
     _check_tenants_exist(db, scope.tenant, is_strict=is_strict)
     note_if_period_is_empty(db, scope)
-    choose_nodes_to_query(
-        db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"]
-    )
     return ops.deliveries.fill_derived_filter_fields(db, scope)
 
 
@@ -159,21 +151,6 @@ def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool
         print_to_stderr(str(each))
 
 
-def choose_nodes_to_query(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:
-    """Choose the nodes to query: all, those of the named tenants, or else the local node."""
-    if all_nodes or not db.fleet:
-        return
-    named_tenants = [each for each in tenants if each and each != TENANT_WILDCARD]
-    nodes = [node for tenant in named_tenants for node in db.nodes_to_query(tenant)]
-    if not named_tenants or len(named_tenants) < len(tenants):
-        nodes.append(db.fleet.connected_node)
-        if others := [node.name for node in db.fleet if node not in nodes]:
-            print_to_stderr(
-                f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes."
-            )
-    db.limit_to_nodes(nodes)
-
-
 def subscription_names_by_id(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID, str]:
     """Return the names of these deliveries' subscriptions, including removed ones, by id."""
     ids = {delivery.subscription_id for delivery in deliveries}
@@ -196,7 +173,7 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         before=cursors.decode(before, scope=fingerprint, field="before"),
     )
     next_cursor = cursors.encode(page.next, scope=fingerprint)
-    references = partial(ops.deliveries.read_event_references, db, scope, page.rows)
+    references = partial(ops.deliveries.read_event_references, db, page.rows)
     if options["as_json"]:
         from fencepost.shapes.convert import delivery_json
 

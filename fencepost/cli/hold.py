@@ -41,10 +41,10 @@ def hold_command() -> None:
 @click.option("--reason", required=True, metavar="TEXT", help="Shown on every operator's page.")
 @json_option
 def start(*, types: tuple[str, ...], reason: str, as_json: bool) -> None:
-    """Hold sending, on every node.
+    """Hold sending.
 
-    Exits with 1 if a worker or a node may still begin attempts. The hold stands even then, and the
-    same command checks it again.
+    Exits with 1 if a worker may still begin attempts. The hold stands even then, and the same
+    command checks it again.
     """
     with open_session() as db:
         effect = ops.holds.start_hold(db, types or None, reason)
@@ -93,7 +93,7 @@ def release(*, hold_id: UUID | None, force: bool, as_json: bool) -> None:
         released = ops.holds.release_hold(db, hold.id, force=force)
         others = ops.holds.list_standing_holds(db)
     if as_json:
-        print_json(convert.changed_hold_json(*released))
+        print_json(convert.hold_json(released))
     elif hold.released_at:
         click.echo("This hold was already released.")
     else:

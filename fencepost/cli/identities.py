@@ -1,6 +1,7 @@
 """``fencepost user`` and ``fencepost token``: dashboard users and API tokens."""
 
 import sys
+from copy import copy
 from operator import attrgetter
 
 import click
@@ -111,7 +112,7 @@ def show(name: str, *, as_json: bool) -> None:
     )
 
 
-@user_command.command("edit", also="set-role", examples=("fencepost user edit dana --role admin",))
+@user_command.command("edit", examples=("fencepost user edit dana --role admin",))
 @_USERNAME_ARGUMENT
 @_ROLE_OPTION
 def edit(name: str, role: str) -> None:
@@ -160,7 +161,7 @@ def link(name: str, base_url: str) -> None:
         print_to_stderr(f"Append this path to the dashboard's URL, {db.settings.link_base_url}")
 
 
-@user_command.command("disable", also="remove", examples=("fencepost user disable dana",))
+@user_command.command("disable", examples=("fencepost user disable dana",))
 @_USERNAME_ARGUMENT
 def disable(name: str) -> None:
     """Disable a user immediately.
@@ -170,6 +171,12 @@ def disable(name: str) -> None:
     with open_session() as db:
         user = ops.users.disable_user(db, get_user_by_name(db.conn, name).id)
     click.echo(f"{user.name} is disabled.")
+
+
+# Every noun takes the verb `remove`.
+_remove_user = copy(disable)
+_remove_user.hidden = True
+user_command.add_command(_remove_user, "remove")
 
 
 @user_command.command("enable", examples=("fencepost user enable dana",))
@@ -207,7 +214,6 @@ def token_command() -> None:
 
 @token_command.command(
     "add",
-    also="create",
     examples=(
         "fencepost token add ci --role viewer --days 30",
         "TOKEN=$(fencepost token add shop --role operator --scope events)",
@@ -277,7 +283,7 @@ def _print_tokens(tokens: list[ApiToken], tenant_names: dict[str, str]) -> None:
     print_table_with_tenant_column(columns, rows, [token.tenant for token in tokens], tenant_names)
 
 
-@token_command.command("remove", also="revoke", examples=("fencepost token remove ci",))
+@token_command.command("remove", examples=("fencepost token remove ci",))
 @click.argument("which", metavar="NAME|ID")
 @_TENANT_OPTION
 def remove_token(which: str, tenant: str | None) -> None:

@@ -21,10 +21,7 @@ from fencepost.deliveries.places import Place
 from fencepost.events import check_tenant_id
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import Incident
-from fencepost.health.story import (
-    build_incident_timeline,
-    incident_headline,
-)
+from fencepost.health.story import build_incident_timeline, incident_headline
 from fencepost.operations.accounts import Shown, count_lacks
 from fencepost.shapes.convert import (
     detailed_incident_json,
@@ -80,7 +77,7 @@ def list_(
         ids = {incident.subscription_id for incident in incidents}
         names = {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
         tenant_names = read_tenant_names(db.conn, (incident.tenant for incident in incidents))
-        lacks = {} if as_json else count_lacks(db, incidents, tenant)
+        lacks = {} if as_json else count_lacks(db, incidents)
     if as_json:
         print_json({"data": [incident_json(incident) for incident in incidents]})
         return

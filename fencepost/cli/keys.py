@@ -38,8 +38,6 @@ def keys_command() -> None:
 
     To rotate, append a new key in every process. Once they all have it, move it to the front and
     run `fencepost keys rotate`. Then remove the old key.
-
-    In a fleet, `list` and `rotate` cover every node, and fail if one is away.
     """
 
 

@@ -313,7 +313,7 @@ class EventForwarder:
         key = hmac.digest(self.token.encode(), f"fencepost.listen.{prefix}".encode(), "sha256")
         return prefix + base64.b64encode(key).decode()
 
-    def forward_and_print(self, event: shapes.HeardEvent, poll: shapes.PollResult) -> None:
+    def forward_and_print(self, event: shapes.PolledEvent, poll: shapes.PollResult) -> None:
         """Forward an event if it has a body to send, and print its outcome."""
         at = datetime.now(UTC)
         reply = None
@@ -345,7 +345,7 @@ class EventForwarder:
         return mask.mask_bytes(reply.body, is_cut=reply.body_truncated).decode(errors="replace")
 
     def _sign_and_send(
-        self, event: shapes.HeardEvent, body: bytes, poll: shapes.PollResult
+        self, event: shapes.PolledEvent, body: bytes, poll: shapes.PollResult
     ) -> AttemptResult:
         sub = poll["subscription"]
         signature = _read_signature_settings(poll)

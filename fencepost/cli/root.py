@@ -4,7 +4,6 @@ import importlib
 import logging
 import sys
 from collections.abc import Sequence
-from copy import copy
 from typing import Any, Final, NoReturn, cast
 
 import click
@@ -71,7 +70,6 @@ _COMMANDS_BY_HEADING: Final = {
     "Rarely needed": {
         "import": ("switching", "Read another sender's endpoints into a file for apply."),
         "source": ("source", "Relay events from the outbox tables of other databases."),
-        "node": ("node", "Spread Fencepost over several databases."),
         "bench": ("bench", "Measure delivery throughput and latency on this machine."),
     },
 }
@@ -86,7 +84,7 @@ MODULE_BY_COMMAND: Final = {
 
 _COMMANDS_WITH_OWN_DATABASE: Final = frozenset({"demo", "up", "bench", "setup"})
 _COMMANDS_OF_OWNER: Final = frozenset(
-    {"migrate", "uninstall", "keys", "environment", "compression", "node"}
+    {"migrate", "uninstall", "keys", "environment", "compression"}
 )
 
 _SCHEMA_MISMATCH_ERRORS: Final = (
@@ -105,7 +103,6 @@ class CommandWithExamples(click.Command):
 
     Args:
         common_options: The flags that most people need. The help lists the rest after the examples.
-        also: Another name that works too, but that the help does not list.
     """
 
     def __init__(
@@ -113,13 +110,11 @@ class CommandWithExamples(click.Command):
         *args: Any,  # noqa: ANN401 - click's
         examples: Sequence[str] = (),
         common_options: Sequence[str] = (),
-        also: str = "",
         **options: Any,  # noqa: ANN401 - click's
     ) -> None:
         super().__init__(*args, **options)
         self.examples = examples
         self.common_options = common_options
-        self.also = also
 
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's
         """Run the command, unless an option is blank."""
@@ -160,14 +155,6 @@ class GroupWithExamples(CommandWithExamples, click.Group):
     """A group whose subcommands are ``CommandWithExamples``."""
 
     command_class = CommandWithExamples
-
-    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
-        """Add a command, and a hidden copy under its other name."""
-        super().add_command(cmd, name)
-        if isinstance(cmd, CommandWithExamples) and cmd.also:
-            hidden = copy(cmd)
-            hidden.hidden = True
-            super().add_command(hidden, cmd.also)
 
 
 class RootGroup(GroupWithExamples):

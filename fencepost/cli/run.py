@@ -26,7 +26,7 @@ from fencepost.settings import Settings
 )
 @click.option(
     "--transport",
-    type=click.Choice(["native", "requests", "curl"]),
+    type=click.Choice(["native", "requests"]),
     help="HTTP client. Default: FENCEPOST_TRANSPORT.",
 )
 @click.option("--name", help="Prefix for worker ids. Default: the node name.")

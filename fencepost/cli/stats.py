@@ -5,7 +5,6 @@ from typing import Final
 
 import click
 
-from fencepost import operations as ops
 from fencepost.cli.filtering import note_if_period_is_empty
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import open_snapshot_session
@@ -25,7 +24,7 @@ from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
-from fencepost.store.statistics.figures import resolve_time_window, sum_stats_across_nodes
+from fencepost.store.statistics.figures import read_stats, resolve_time_window
 from fencepost.text import format_duration
 
 _COUNT_FIELD_BY_LABEL: Final = {
@@ -61,8 +60,7 @@ def stats_command(
 ) -> None:
     """Show counts, latencies and retry rates.
 
-    TIME is absolute (2026-11-30T16:00Z) or relative to now (-15m, -24h, -7d). In a fleet, all nodes
-    are added up.
+    TIME is absolute (2026-11-30T16:00Z) or relative to now (-15m, -24h, -7d).
     """
     bounds = {"from": since, "to": until}
     try:
@@ -73,20 +71,18 @@ def stats_command(
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with open_snapshot_session() as db:
         note_if_period_is_empty(db, window)
-        run_on_nodes = ops.statistics.make_node_query_runner(db, tenant)
         sub = (
             None
             if subscription is None
             else get_subscription_by_id_or_name(db.conn, subscription, tenant).id
         )
-        stats = sum_stats_across_nodes(
-            run_on_nodes, resolve_time_window(db.conn, window.since, window.until), sub, tenant
+        stats = read_stats(
+            db.conn, resolve_time_window(db.conn, window.since, window.until), sub, tenant
         )
         if as_json:
             print_json(stats_json(stats, tenant=tenant))
             return
-        reads = ops.statistics.QueryBatch(db, tenant)
-        backlog = reads.add_query(read_backlog, sub, tenant=tenant, counts_dead=False)()
+        backlog = read_backlog(db.conn, sub, tenant=tenant, counts_dead=False)
     _print_stats(stats, backlog)
 
 

@@ -1,7 +1,6 @@
 """``fencepost subscription``: manage subscriptions and their signing secrets."""
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -414,11 +413,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
 
     with open_snapshot_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        parts = db.run_on_each_node(
-            lambda conn: Counter(count_deliveries_by_state(conn, sub.id)),
-            db.nodes_to_query(sub.tenant),
-        )
-        counts = {state: sum(part[state] for part in parts) for state in parts[0]}
+        counts = count_deliveries_by_state(db.conn, sub.id)
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in list_public_keys(db.conn, sub.id)]
         tenant_name = read_tenant_name(db.conn, sub.tenant)

@@ -11,7 +11,7 @@ import click
 from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import combine_options, print_to_stderr
-from fencepost.errors import NodeUnreachableError, SettingsError
+from fencepost.errors import SettingsError
 from fencepost.files import read_all_within_limit
 from fencepost.settings.table import decode_text_file
 from fencepost.store.configuration.typos import unknown_event_type_warnings
@@ -271,8 +271,6 @@ def warn_of_bad_types_or_filters(db: Session, all_terms: Iterable[SubscriptionOp
                 "Warning: without FENCEPOST_KEYS, expressions are not tried on recent events."
             )
             return
-        except NodeUnreachableError:
-            continue
         outcomes = Counter(trial.outcome for trial in trials)
         for purpose in ("filter", "transform"):
             if failed := outcomes[f"{purpose}_failed"]:

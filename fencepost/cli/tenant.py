@@ -1,9 +1,9 @@
-"""``fencepost tenant``: inspect, limit, pause, move and remove tenants."""
+"""``fencepost tenant``: inspect, limit, pause and remove tenants."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 import click
 from psycopg import Connection
@@ -16,8 +16,7 @@ from fencepost.access.identities import (
 )
 from fencepost.cli import health_words
 from fencepost.cli.root import GroupWithExamples
-from fencepost.cli.session import audit_actor_name as actor_name
-from fencepost.cli.session import open_session, open_snapshot_session
+from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     combine_options,
     json_option,
@@ -35,18 +34,13 @@ from fencepost.cli.waiting import (
     send_or_discard_option,
 )
 from fencepost.errors import NotFoundError
-from fencepost.files import read_all_within_limit
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
-from fencepost.operations.fleet.moves import MoveInterruptedError, MoveResult, move_tenants
-from fencepost.settings import Settings
-from fencepost.settings.table import decode_text_file
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, json_from_attributes, tenant_json
 from fencepost.store.configuration import tenants as store
 from fencepost.store.configuration.snapshot import read_all_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
-from fencepost.store.fleet import moves
 
 _MAX_FOREGROUND_ERASE_BATCHES: Final = 20  # workers erase the rest of a removed tenant
 _NO_LIMIT_KEYWORD: Final = "none"
@@ -131,14 +125,14 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         print_json({"data": data, "next": None, "prev": None})
         return
     columns = ["tenant", "health", "max in flight", "per second"]
-    optional = [name for name in ("node", "name") if any(getattr(each, name) for each in tenants)]
+    optional = ["name"] if any(each.name for each in tenants) else []
     rows = [
         (
             each.id,
             health_words.health_as_one_word(each, healths.get(each.id)),
             each.max_in_flight,
             each.rate_limit_per_second,
-            *(getattr(each, name) for name in optional),
+            *([each.name] if optional else []),
         )
         for each in tenants
     ]
@@ -151,15 +145,15 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
 @json_option
 def show(tenant: str, *, as_json: bool) -> None:
     """Show a tenant's endpoints, backlog and failures, or how far its removal is."""
-    with open_snapshot_session() as db:
-        record = ops.tenants.read_tenant(db, tenant)
-        for each in moves.list_unfinished_moves(db.conn, tenant):
-            print_to_stderr(each.summary)
-        activity = ops.tenants.read_health_and_erasure(db, record)
+    with open_session() as db:
+        with db.snapshot_transaction():
+            record = ops.tenants.read_tenant(db, tenant)
+            activity = store.read_health_and_erasure(db.conn, record)
+            subs = list_subscriptions(db.conn, tenant=tenant)
+        # These ignore a database error, which would abort the transaction.
         diagnosis = ops.health.read_tenant_health(db, [record]).get(tenant)
-        facts = detailed_tenant_json(record, activity, diagnosis)
-        subs = list_subscriptions(db.conn, tenant=tenant)
         healths = ops.health.read_health_ignoring_db_errors(db, subs.rows)
+    facts = detailed_tenant_json(record, activity, diagnosis)
     if as_json:
         print_json(facts)
         return
@@ -184,28 +178,23 @@ def show(tenant: str, *, as_json: bool) -> None:
         print_to_stderr("For all its endpoints, use `fencepost subscription list --tenant`.")
 
 
-@tenant_command.command(
-    "add", also="create", examples=("fencepost tenant add acme --max-in-flight 20",)
-)
-@click.option("--node", metavar="NAME", help="Where it lives in a fleet.  [default: the owner]")
+@tenant_command.command("add", examples=("fencepost tenant add acme --max-in-flight 20",))
 @combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
-def add(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> None:
+def add(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Add a tenant, or set the given options if it exists.
 
     Only a removed tenant needs this before it can have events and subscriptions.
     """
     with open_session() as db:
         created = ops.tenants.create_or_update_tenant(
-            db, tenant, _tenant_changes_from_options(limits), node=node
+            db, tenant, _tenant_changes_from_options(limits)
         )
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.read_tenant_health(db, [created]).get(tenant)
     _print_tenant(created, diagnosis, as_json=as_json)
 
 
-@tenant_command.command(
-    "edit", also="update", examples=("fencepost tenant edit acme --max-in-flight none",)
-)
+@tenant_command.command("edit", examples=("fencepost tenant edit acme --max-in-flight none",))
 @combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
 def edit(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Change a tenant's name, contacts, features, or the limits that its subscriptions share.
@@ -358,63 +347,3 @@ def remove(tenant: str, *, yes: bool) -> None:
         print_to_stderr(
             "Workers will erase the rest of its data. Follow them with `fencepost tenant show`."
         )
-
-
-@tenant_command.command(
-    "move",
-    examples=(
-        "fencepost tenant move acme --to b",
-        "fencepost tenant move --file tenants.txt --to b",
-        "fencepost tenant move --all-from c --to b",
-    ),
-)
-@click.argument("tenants", nargs=-1, metavar="[TENANT]...")
-@click.option("--to", required=True, metavar="NODE", help="Where they will live.")
-@click.option(
-    "--file", type=click.File("rb"), metavar="FILE", help="One tenant a line, or - for stdin."
-)
-@click.option("--all-from", metavar="NODE", help="Move every tenant of this node.")
-def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str | None) -> None:
-    """Move tenants to another node of a fleet, with their backlog and history.
-
-    Each tenant's events are refused for a moment, and from then on the old node names the new one.
-    If the command is interrupted, the move is undone, or else a worker finishes it.
-
-    It needs the login that runs `fencepost migrate`.
-    """
-    if not (tenants or file or all_from):
-        raise click.UsageError("name a tenant, or use --file or --all-from")
-    if all_from == to:
-        raise click.UsageError("--all-from and --to name the same node")
-    ids = list(tenants)
-    if file:
-        ids += _read_tenant_ids_from_file(file)
-    try:
-        move_tenants(
-            Settings.load(program="migrate"),
-            ids,
-            to,
-            all_from=all_from,
-            actor=actor_name(),
-            say=print_to_stderr,
-            on_moved=partial(_print_move, to),
-        )
-    except MoveInterruptedError as error:
-        raise click.ClickException(str(error)) from None
-
-
-def _read_tenant_ids_from_file(file: BinaryIO) -> list[str]:
-    try:
-        text = decode_text_file(read_all_within_limit(file, 32 * 2**20))
-        return [line.strip() for line in text.split("\n") if line.strip()]
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--file") from None
-
-
-def _print_move(to: str, tenant: str, moved: MoveResult | None) -> None:
-    if moved is None:
-        click.echo(f"{tenant} already lives on node {to}.")
-        return
-    gap = moved.refused_seconds
-    refused = f" Publishing was refused for {gap * 1000:,.0f} ms." if gap else ""
-    click.echo(f"{tenant} lives on node {to}. Events moved: {moved.events:,}.{refused}")

@@ -216,17 +216,10 @@ def issue_and_print_credentials(services: RunningServices, *, token_name: str) -
         with EmbeddedServer(services.settings.home, listens=True) as server:
             database_line = f"\nDatabase   {server.tcp_url()}"
     with open_cli_connection(services.settings, "dashboard") as conn:
-        db = Session(conn, services.settings, "dashboard")
-        access = issue_printed_access(db, token_name)
-    url = services.dashboard_browser_url
-    if access is None:
-        click.echo(
-            f"\nDashboard  {url}\n"
-            f"Log in     with a password, or run on node {db.fleet.owner.name}:"
-            f" fencepost user link {ADMIN_USERNAME}{database_line}"
+        link, token = issue_printed_access(
+            Session(conn, services.settings, "dashboard"), token_name
         )
-        return
-    link, token = access
+    url = services.dashboard_browser_url
     life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
     link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
     # Print the credentials in one write, so that no log line appears between them.

@@ -13,9 +13,7 @@ from fencepost.deliveries.filters import parse_time_bound
 from fencepost.errors import InvalidInputError
 from fencepost.operations.verify import verify_installation
 from fencepost.shapes import convert
-from fencepost.store.history.verify import (
-    VerificationResult,
-)
+from fencepost.store.history.verify import VerificationResult
 from fencepost.text import format_timestamp
 
 _DEFAULT_ROWS_TO_SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds
@@ -39,21 +37,17 @@ _MAX_VIOLATIONS_PRINTED: Final = 10  # violating rows printed per rule; --json p
     help="Check every delivery and event instead of a sample"
     f" of about {_DEFAULT_ROWS_TO_SAMPLE:,}.",
 )
-@click.option("--node", metavar="NAME", help="In a fleet, check only this node.")
 @json_option
 @click.pass_context
 def verify_command(
-    ctx: click.Context, *, since: str | None, wants_all: bool, node: str | None, as_json: bool
+    ctx: click.Context, *, since: str | None, wants_all: bool, as_json: bool
 ) -> None:
     """Check that nothing was lost or written by a stale worker.
 
     Checks deliveries, trails and events against the invariants. It only reads, in small throttled
     batches, so it is safe to run in production. Large databases are sampled by default.
 
-    In a fleet it checks every node, where tenants live, and the copies. For that it sets one mark
-    on the owner.
-
-    Exits with 1 if an invariant is violated, or a node is away.
+    Exits with 1 if an invariant is violated.
     """
     if since is not None and wants_all:
         raise click.UsageError("--since and --all exclude each other", ctx)
@@ -63,16 +57,12 @@ def verify_command(
         raise click.BadParameter(str(error), param_hint="--since") from error
     sample = None if wants_all else _DEFAULT_ROWS_TO_SAMPLE
     with open_session() as db:
-        found = verify_installation(db, since=bound, maximum=sample, node=node, watch=show_progress)
+        found = verify_installation(db, since=bound, maximum=sample, watch=show_progress)
     if as_json:
-        report = _verification_as_json(found.result, found.rules, found.since)
-        if found.nodes is not None:
-            report["nodes"] = found.nodes
-        print_json(report)
+        print_json(_verification_as_json(found.result, found.rules, found.since))
     else:
         _print_rule_results(found.result, found.rules)
-        node_list = f" Nodes: {', '.join(found.nodes)}." if found.nodes else ""
-        click.echo(_describe_rows_checked(found.result, found.since) + node_list)
+        click.echo(_describe_rows_checked(found.result, found.since))
     if found.result.broken:
         ctx.exit(EXIT_CODE_FAILURE)
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
         payloads,
         publishing,
         sources,
-        statistics,
         subscriptions,
         tenants,
         tokens,
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
 __all__ = [
     "accounts", "audit", "bulk", "counted", "dead_letters", "deliveries", "event_log",
     "event_types", "health", "holds", "incidents", "logins", "mail", "pauses", "payloads",
-    "publishing", "sources", "statistics", "subscriptions", "tenants", "tokens", "users", "workers",
+    "publishing", "sources", "subscriptions", "tenants", "tokens", "users", "workers",
 ]  # fmt: skip
 
 

@@ -1,13 +1,9 @@
-"""What endpoints lack on all nodes, and the check that a button does no more than it showed."""
+"""What endpoints lack, and the check that a button does no more than it showed."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import UUID
-
-from psycopg import Connection
 
 from fencepost.errors import ConflictError
 from fencepost.health.account import MAX_COUNTED, Account
@@ -16,10 +12,11 @@ from fencepost.health.incidents import Incident
 from fencepost.models import Subscription
 from fencepost.operations.bulk import SLOW_DRAFT_STATEMENT_TIMEOUT
 from fencepost.operations.context import OperationContext
-from fencepost.store.each_node import earliest_time
 from fencepost.store.health import account_summaries, accounts
 
 _EVENTS_SEARCHED_THOROUGHLY: Final = 400_000
+# Long enough for a large account whose rows are not in memory.
+_STATEMENT_TIMEOUT: Final = SLOW_DRAFT_STATEMENT_TIMEOUT
 
 
 class Shown(NamedTuple):
@@ -62,93 +59,52 @@ def read_account(
     *,
     is_thorough: bool = False,
 ) -> Account:
-    """Return the account of an incident on the current node. It covers the other nodes too.
+    """Return the account of an incident.
 
     Before an action it ``is_thorough``: it searches longer for what passed the endpoint by.
     """
-    nodes = ctx.nodes_to_query(sub.tenant)
-
-    def on_each_node[T](work: Callable[[Connection[Any]], T]) -> Sequence[T]:
-        return _run_patiently(ctx, work, sub.tenant)
-
-    account = accounts.read_account(
-        ctx.conn,
-        incident,
-        keep=timedelta(days=ctx.settings.retention_days),
-        until=until,
-        removed_at=sub.removed_at,
-        searched=_EVENTS_SEARCHED_THOROUGHLY if is_thorough else MAX_COUNTED + 1,
-        on_each_node=on_each_node,
-    )
-    return replace(
-        account, nodes_away=sum(each.name in ctx.unreachable_node_names for each in nodes)
-    )
-
-
-def _run_patiently[T](
-    ctx: OperationContext, work: Callable[[Connection[Any]], T], tenant: str | None
-) -> Sequence[T]:
-    """Run work on a tenant's nodes, allowing for large accounts whose rows are not in memory."""
-    return ctx.transact_on_each_node(
-        work, ctx.nodes_to_query(tenant), timeout=SLOW_DRAFT_STATEMENT_TIMEOUT
-    )
+    with ctx.transaction(timeout=_STATEMENT_TIMEOUT) as conn:
+        return accounts.read_account(
+            conn,
+            incident,
+            keep=timedelta(days=ctx.settings.retention_days),
+            until=until,
+            removed_at=sub.removed_at,
+            searched=_EVENTS_SEARCHED_THOROUGHLY if is_thorough else MAX_COUNTED + 1,
+        )
 
 
 def read_breakdown(ctx: OperationContext, incident: Incident, sub: Subscription) -> Breakdown:
     """Count the deliveries of an incident's account by place, type and last outcome."""
-    read = partial(account_summaries.read_tallies, incident=incident, removed_at=sub.removed_at)
-    parts = _run_patiently(ctx, read, sub.tenant)
-    is_cut = any(len(part) == account_summaries.MAX_TALLIES for part in parts)
-    return Breakdown([tally for part in parts for tally in part], is_cut)
+    with ctx.transaction(timeout=_STATEMENT_TIMEOUT) as conn:
+        tallies = account_summaries.read_tallies(conn, incident, removed_at=sub.removed_at)
+    return Breakdown(tallies, len(tallies) == account_summaries.MAX_TALLIES)
 
 
-def count_lacks(
-    ctx: OperationContext, incidents: Sequence[Incident], tenant: str | None
-) -> Mapping[UUID, Lack]:
+def count_lacks(ctx: OperationContext, incidents: Sequence[Incident]) -> Mapping[UUID, Lack]:
     """Count what the unsettled ones of a list's incidents lack, up to a low limit for each."""
     unsettled = [each for each in incidents if not each.settled_at]
     if not unsettled:
         return {}
-    found = _run_patiently(ctx, partial(account_summaries.count_lacks, incidents=unsettled), tenant)
-    lacks = {}
-    for incident in unsettled:
-        parts = [counts[incident.id] for counts, _ in found]
-        if since := earliest_time(starts.get(incident.id) for _, starts in found):
-            sub = incident.subscription_id
-            count = partial(account_summaries.count_to_fetch, sub=sub, since=since)
-            parts += _run_patiently(ctx, count, tenant)
-        away = ctx.unreachable_node_names
-        is_away = away and any(each.name in away for each in ctx.nodes_to_query(incident.tenant))
-        lacks[incident.id] = Lack(
-            missing=sum(each.missing for each in parts),
-            erased=sum(each.erased for each in parts),
-            apart=sum(each.apart for each in parts),
-            is_cut=bool(is_away) or any(each.is_cut for each in parts),
-        )
-    return lacks
+    with ctx.transaction(timeout=_STATEMENT_TIMEOUT) as conn:
+        return account_summaries.count_lacks(conn, unsettled)
 
 
 def count_lacking_deliveries(
     ctx: OperationContext,
     subs: Collection[UUID],
-    tenant: str | None,
     *,
     until: datetime | None = None,
     maximum: int = MAX_COUNTED,
 ) -> Mapping[UUID, Account]:
-    """Count the deliveries that each of a tenant's subscriptions lacks."""
-    parts = ctx.run_on_each_node(
-        lambda conn: accounts.count_lacking_deliveries(conn, subs, until=until, maximum=maximum),
-        ctx.nodes_to_query(tenant),
-    )
-    return {id_: sum((part[id_] for part in parts), Account()) for id_ in subs}
+    """Count the deliveries that each of these subscriptions lacks."""
+    return accounts.count_lacking_deliveries(ctx.conn, subs, until=until, maximum=maximum)
 
 
 def count_paused(
     ctx: OperationContext, subs: Collection[UUID], tenant: str | None, until: datetime | None
 ) -> Account:
     """Return what a tenant's subscriptions lack together. A resume sends what is ``paused``."""
-    ask = partial(accounts.is_fan_out_behind, tenant=tenant)
-    is_behind = any(ctx.run_on_each_node(ask, ctx.nodes_to_query(tenant)))
-    counts = count_lacking_deliveries(ctx, subs, tenant, until=until)
+    is_behind = accounts.is_fan_out_behind(ctx.conn, tenant=tenant)
+    counts = accounts.count_lacking_deliveries(ctx.conn, subs, until=until)
     return sum(counts.values(), Account(is_fan_out_behind=is_behind))

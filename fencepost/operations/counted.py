@@ -4,26 +4,19 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from itertools import chain
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import UUID
-
-from psycopg import Connection
 
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange, to_absolute_time
 from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import ErrorClass
 from fencepost.operations.context import OperationContext
-from fencepost.operations.statistics import QueryBatch, make_node_query_runner
 from fencepost.stats.counted import (
-    ChosenPlaces,
     CountedPlace,
     Figure,
     FoundDeliveries,
-    PlaceChoice,
-    add_up_places,
     sum_places,
     take_latest,
     take_worst,
@@ -74,11 +67,11 @@ def find_counted(ctx: OperationContext, scope: DeliveryFilter, now: datetime) ->
     They include a few that are up to one bucket faster than ``scope.min_ms``.
     """
     figure = _figure_of(ctx, scope, now, bucket_of_duration(scope.min_ms or 0))
-    as_of = min(make_node_query_runner(ctx, figure.tenant)(read_rolled_up_until))
+    as_of = read_rolled_up_until(ctx.conn)
     choose = partial(take_latest, limit=MAX_DELIVERIES_LOOKED_UP)
-    places, total = _list_places(ctx, figure, choose)
+    places, total = counted.list_places(ctx.conn, figure, choose)
     latest = list(choose(_split(ctx, figure, list(choose(places)))))
-    found = _find_deliveries(ctx, figure, latest, as_of)
+    found = counted.find_deliveries(ctx.conn, figure, latest, as_of)
     return found._replace(is_whole=found.is_whole and sum_places(latest) >= total)
 
 
@@ -91,7 +84,9 @@ def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Ta
     # A percentile's link rounds down the lower end of its bucket, into the bucket before.
     first_bucket = bucket_of_duration(scope.min_ms) + 1 if scope.min_ms else 0
     figure = _figure_of(ctx, scope, now, first_bucket)
-    places, in_all = _list_places(ctx, figure, partial(take_worst, limit=MAX_DAYS_SEARCHED))
+    places, in_all = counted.list_places(
+        ctx.conn, figure, partial(take_worst, limit=MAX_DAYS_SEARCHED)
+    )
     places.sort(key=attrgetter("total"), reverse=True)
     places_by_sub = group_by(_split(ctx, figure, places), attrgetter("subscription_id"))
     totals = Counter({sub: sum_places(each) for sub, each in places_by_sub.items()})
@@ -101,7 +96,7 @@ def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Ta
     samples: Mapping[UUID, Sequence[Timeline]] = {}
     if figure.name == END_TO_END_DURATION_NAME:
         sample = [place for sub in top for place in _sample(places_by_sub[sub])]
-        samples = _read_timelines(ctx, figure, _find_deliveries(ctx, figure, sample, now), now)
+        samples = _read_timelines(ctx, counted.find_deliveries(ctx.conn, figure, sample, now), now)
     causes = [TailCause(sub, total, samples.get(sub, ())) for sub, total in top.items()]
     return Tail(max(in_all, totals.total()), causes)
 
@@ -115,13 +110,9 @@ def count_retries_by_cause(
     """
     figure = _figure_of(ctx, scope, now)
     if metrics is None:
-        metrics = QueryBatch(ctx, figure.tenant).add_query(
-            read_counters_and_histograms,
-            figure.window,
-            figure.sub,
-            of=figure.measures,
-            tenant=figure.tenant,
-        )()
+        metrics = read_counters_and_histograms(
+            ctx.conn, figure.window, figure.sub, of=figure.measures, tenant=figure.tenant
+        )
     if figure.retry_causes:
         if metrics.retries > metrics.retries_by_cause.total():
             return 0, Counter()
@@ -146,27 +137,10 @@ def _figure_of(
     )
 
 
-def _list_places(ctx: OperationContext, figure: Figure, choose: PlaceChoice) -> ChosenPlaces:
-    on_each_node = make_node_query_runner(ctx, figure.tenant)
-    parts = on_each_node(lambda conn: counted.list_places(conn, figure, choose))
-    places = add_up_places([part.places for part in parts])
-    return ChosenPlaces(places, sum(part.total for part in parts))
-
-
 def _split(ctx: OperationContext, figure: Figure, places: list[CountedPlace]) -> list[CountedPlace]:
     if figure.sub or figure.tenant:
         return places
-    parts = ctx.run_on_each_node(lambda conn: counted.split_by_subscription(conn, figure, places))
-    return add_up_places(parts)
-
-
-def _find_deliveries(
-    ctx: OperationContext, figure: Figure, places: Sequence[CountedPlace], as_of: datetime
-) -> FoundDeliveries:
-    on_each_node = make_node_query_runner(ctx, figure.tenant)
-    parts = on_each_node(lambda conn: counted.find_deliveries(conn, figure, places, as_of))
-    ids = frozenset(id_ for part in parts for id_ in part.ids)
-    return FoundDeliveries(ids, all(part.is_whole for part in parts))
+    return counted.split_by_subscription(ctx.conn, figure, places)
 
 
 def _count_in_whole_window(
@@ -174,9 +148,7 @@ def _count_in_whole_window(
 ) -> Counter[UUID]:
     candidates = [sub for sub, _ in partial_totals.most_common(MAX_CAUSES * _CANDIDATES_PER_CAUSE)]
     measures = figure.measures if figure.cells else NO_DURATIONS_OR_DLQ_REASONS
-    metrics = QueryBatch(ctx).add_query(
-        read_metrics_by_subscription, figure.window, candidates, of=measures
-    )()
+    metrics = read_metrics_by_subscription(ctx.conn, figure.window, candidates, of=measures)
     return Counter({sub: figure.count_in(each) for sub, each in metrics.items()})
 
 
@@ -192,17 +164,14 @@ def _sample(places: Sequence[CountedPlace]) -> list[CountedPlace]:
 
 
 def _read_timelines(
-    ctx: OperationContext, figure: Figure, found: FoundDeliveries, now: datetime
+    ctx: OperationContext, found: FoundDeliveries, now: datetime
 ) -> Mapping[UUID, Sequence[Timeline]]:
-    scope = DeliveryFilter(id=tuple(found.ids))
-
-    def read_on_node(conn: Connection[Any]) -> list[tuple[UUID, Timeline]]:
-        rows = list_deliveries(conn, scope, limit=len(scope.id)).rows
-        timelines = read_timelines(conn, rows, now)
-        return [(row.subscription_id, timelines[row.id]) for row in rows if row.id in timelines]
-
+    if not found.ids:
+        return {}
+    rows = list_deliveries(ctx.conn, DeliveryFilter(id=tuple(found.ids)), limit=len(found.ids)).rows
+    timelines = read_timelines(ctx.conn, rows, now)
     samples = defaultdict(list)
-    if found.ids:
-        for sub, timeline in chain(*make_node_query_runner(ctx, figure.tenant)(read_on_node)):
-            samples[sub].append(timeline)
+    for row in rows:
+        if row.id in timelines:
+            samples[row.subscription_id].append(timelines[row.id])
     return samples

@@ -1,23 +1,11 @@
-"""The DLQ's counts, groups and causes, across all reachable nodes."""
+"""The DLQ's counts, groups and causes."""
 
 from datetime import datetime
-from typing import Any
 
-from psycopg import Connection
-
-from fencepost.deliveries.dead_letters import (
-    DeadGroups,
-    DeadTypes,
-    merge_dead_letter_counts,
-    merge_node_groups,
-    merge_node_types,
-)
+from fencepost.deliveries.dead_letters import DeadGroups, DeadTypes
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.health.causes import MostWidespreadCauses, merge_causes
-from fencepost.models import MAX_ROWS_COUNTED
+from fencepost.health.causes import MostWidespreadCauses
 from fencepost.operations.context import OperationContext
-from fencepost.operations.deliveries import nodes_for_list_filter
-from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
 from fencepost.store.statistics import dead_groups, dead_types, endpoints
 from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
@@ -26,16 +14,12 @@ from fencepost.store.statistics.endpoints import FAILURE_CAUSE_SCAN_GROUPS
 
 def count_matching_deliveries(ctx: OperationContext, scope: DeliveryFilter) -> int:
     """Count the deliveries that match a list filter, stopping at ``MAX_ROWS_COUNTED + 1``."""
-    counts = ctx.run_on_each_node(
-        lambda conn: count_deliveries_up_to_cap(conn, scope, MAX_ROWS_COUNTED),
-        nodes_for_list_filter(ctx, scope),
-    )
-    return sum_capped_counts(counts)
+    return count_deliveries_up_to_cap(ctx.conn, scope)
 
 
 def count_dead_letters(ctx: OperationContext) -> tuple[int, datetime | None]:
     """Return the size of the DLQ, and when it was counted (None if the count is current)."""
-    return merge_dead_letter_counts(ctx.run_on_each_node(dead_groups.count_dead_letters))
+    return dead_groups.count_dead_letters(ctx.conn)
 
 
 def group_by_subscription(
@@ -46,45 +30,20 @@ def group_by_subscription(
     timeout: str | None = None,
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters."""
-    nodes = nodes_for_list_filter(ctx, scope)
-    tallies = FAILURE_CAUSE_SCAN_GROUPS if len(nodes) > 1 else 0
-
-    def read_node_groups(conn: Connection[Any]) -> DeadGroups:
-        if timeout is None:
-            return dead_groups.read_dead_letter_groups(
-                conn, scope, maximum=maximum, tallies=tallies
-            )
-        with ctx.transaction(timeout=timeout):
-            return dead_groups.read_dead_letter_groups(
-                conn, scope, maximum=maximum, tallies=tallies
-            )
-
-    return merge_node_groups(ctx.run_on_each_node(read_node_groups, nodes), maximum)
+    if timeout is None:
+        return dead_groups.read_dead_letter_groups(ctx.conn, scope, maximum=maximum)
+    with ctx.transaction(timeout=timeout) as conn:
+        return dead_groups.read_dead_letter_groups(conn, scope, maximum=maximum)
 
 
 def group_by_type(ctx: OperationContext, scope: DeliveryFilter) -> DeadTypes:
     """Return the event types with the most matching dead letters."""
-    parts = ctx.run_on_each_node(
-        lambda conn: dead_types.count_by_type(conn, scope), nodes_for_list_filter(ctx, scope)
-    )
-    return merge_node_types(parts, MAX_DLQ_GROUPS)
+    return dead_types.count_by_type(ctx.conn, scope)
 
 
 def read_groups_and_causes(
     ctx: OperationContext, scope: DeliveryFilter
 ) -> tuple[DeadGroups, MostWidespreadCauses]:
     """Return the matching dead letters by subscription, and all matching failures by cause."""
-
-    def read_node_groups_and_causes(
-        conn: Connection[Any],
-    ) -> tuple[DeadGroups, MostWidespreadCauses]:
-        grouped = dead_groups.read_dead_letter_groups(
-            conn, scope, tallies=FAILURE_CAUSE_SCAN_GROUPS
-        )
-        return grouped, endpoints.read_ranked_failure_causes(conn, scope, grouped)
-
-    groups, causes = zip(
-        *ctx.run_on_each_node(read_node_groups_and_causes, nodes_for_list_filter(ctx, scope)),
-        strict=True,
-    )
-    return merge_node_groups(groups, MAX_DLQ_GROUPS), merge_causes(causes, MAX_DLQ_GROUPS)
+    groups = dead_groups.read_dead_letter_groups(ctx.conn, scope, tallies=FAILURE_CAUSE_SCAN_GROUPS)
+    return groups, endpoints.read_ranked_failure_causes(ctx.conn, scope, groups)

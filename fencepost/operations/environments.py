@@ -1,14 +1,9 @@
-"""Declaring a database the original or a copy.
-
-These act only on the configured database, never on other nodes: a copy of a fleet's node still has
-the addresses of the real ones.
-"""
+"""Declaring a database the original or a copy."""
 
 from collections.abc import Callable
 
 from fencepost.errors import ConflictError, SchemaError, SettingsError
 from fencepost.operations.context import OperationContext
-from fencepost.store.fleet.membership import revert_to_single_database
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl, environment
 from fencepost.store.installation.environment import AcceptedEnvironments, format_environment_names
@@ -46,12 +41,10 @@ def detach_copy(ctx: OperationContext, *, is_forced: bool, confirm: Confirm) -> 
     environments = read_environments(ctx)
     if environments.is_detached and environments.name in environments.names and not is_forced:
         return False
-    _require_cloned_database(ctx, environments, is_forced=is_forced)
+    _require_cloned_database(environments, is_forced=is_forced)
     confirm(environments)
 
     def detach() -> None:
-        if ctx.fleet:
-            revert_to_single_database(ctx.conn)
         environment.isolate_cloned_database(ctx.conn, environments.name)
         _audit_environment_change(ctx, "detach", environments)
 
@@ -59,9 +52,7 @@ def detach_copy(ctx: OperationContext, *, is_forced: bool, confirm: Confirm) -> 
     return True
 
 
-def _require_cloned_database(
-    ctx: OperationContext, environments: AcceptedEnvironments, *, is_forced: bool
-) -> None:
+def _require_cloned_database(environments: AcceptedEnvironments, *, is_forced: bool) -> None:
     if not environments.name:
         raise SettingsError("give the copy a name, such as FENCEPOST_ENVIRONMENT=staging")
     if environments.name in environments.names and not is_forced:
@@ -74,11 +65,6 @@ def _require_cloned_database(
             f"workers of {format_environment_names(*environments.names)} run on this very"
             " database, so it is not a copy; check FENCEPOST_DATABASE_URL. A heartbeat counts for"
             " 30 seconds"
-        )
-    if ctx.fleet and not ctx.fleet.connected_node.is_owner:
-        raise ConflictError(
-            f"this is a copy of node {ctx.fleet.connected_node.name}, which would follow the real"
-            f" owner; copy node {ctx.fleet.owner.name} instead"
         )
 
 

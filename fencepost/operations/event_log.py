@@ -1,8 +1,7 @@
-"""Listing the events of all nodes."""
+"""Listing events."""
 
 from dataclasses import replace
 
-from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import ForbiddenError
 from fencepost.operations.context import OperationContext
@@ -21,11 +20,4 @@ def list_event_page(
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To list events, the token needs the scope deliveries too.")
     scope = replace(scope, tenant=ctx.caller.tenant_to_act_for(scope.tenant))
-    keyring = ctx.keyring
-    pages = ctx.run_on_each_node(
-        lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),
-        ctx.nodes_to_query(scope.tenant),
-    )
-    return merge_node_pages(
-        pages, lambda row: row.keyset_position, limit=limit, is_backwards=bool(before)
-    )
+    return list_events(ctx.conn, ctx.keyring, scope, limit=limit, after=after, before=before)

@@ -9,7 +9,6 @@ from fencepost.catalogue.entries import (
     ImportResult,
 )
 from fencepost.operations.context import OperationContext
-from fencepost.operations.statistics import make_node_query_runner
 from fencepost.store.configuration import event_types
 
 Fields = Mapping[str, object]
@@ -43,10 +42,3 @@ def import_event_types(
     """Add or update all of a file's types, or none."""
     with ctx.audited_transaction("event_type.import") as (conn, actor):
         return event_types.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
-
-
-def with_fleet_usage(ctx: OperationContext, entry: EventTypeWithUsage) -> EventTypeWithUsage:
-    """Return an edited type with its usage on all nodes. The edit itself sees only the owner's."""
-    if not ctx.fleet:
-        return entry
-    return event_types.get_catalogue_entry(ctx.conn, entry.name, make_node_query_runner(ctx))

@@ -61,8 +61,6 @@ def ensure_token(ctx: OperationContext, text: str) -> str:
 
 def add_admin_if_first_user(ctx: OperationContext) -> bool:
     """Add the admin if there is no user. Return whether they are the only one, and enabled."""
-    if not _is_owner(ctx):
-        return False
     if not identities.list_users(ctx.conn):
         _add_admin(ctx, ADMIN_USERNAME, hash_random_password())
     users = identities.list_users(ctx.conn)
@@ -74,13 +72,8 @@ def issue_admin_link(ctx: OperationContext) -> str:
     return make_login_link(ctx, identities.get_user_by_name(ctx.conn, ADMIN_USERNAME).id)
 
 
-def issue_printed_access(ctx: OperationContext, token_name: str) -> tuple[str, str] | None:
-    """Return the admin's login link, and an API token that replaces the last start's.
-
-    In a fleet only the owner issues them: another node's token would revoke the owner's.
-    """
-    if not _is_owner(ctx):
-        return None
+def issue_printed_access(ctx: OperationContext, token_name: str) -> tuple[str, str]:
+    """Return the admin's login link, and an API token that replaces the last start's."""
     actor = ctx.caller.name
     with ctx.transaction() as conn:
         user = _find_user(ctx, ADMIN_USERNAME) or identities.add_user(
@@ -98,10 +91,5 @@ def issue_printed_access(ctx: OperationContext, token_name: str) -> tuple[str, s
 
 def revoke_printed_token(ctx: OperationContext, token_name: str) -> None:
     """Revoke the token that an earlier start on this database printed."""
-    if _is_owner(ctx):
-        with ctx.transaction() as conn:
-            identities.revoke_tokens_named(conn, token_name, actor=ctx.caller.name)
-
-
-def _is_owner(ctx: OperationContext) -> bool:
-    return not ctx.fleet or ctx.fleet.connected_node.is_owner
+    with ctx.transaction() as conn:
+        identities.revoke_tokens_named(conn, token_name, actor=ctx.caller.name)

@@ -1,7 +1,7 @@
 """Listing incidents, reading one, and sending or discarding what its endpoint lacks."""
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
-from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.states import WAITING, State
@@ -31,7 +30,6 @@ from fencepost.operations.mail import list_mail_about_incident
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.configuration.tenant_names import read_tenant_name
 from fencepost.store.configuration.tenants import is_tenant_paused
-from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.installation.checks import is_any_worker_alive
@@ -70,29 +68,22 @@ def list_incident_page(
 ) -> Page[Incident]:
     """Return a page of incidents, newest first. A tenant-bound caller sees only its incidents."""
     scope = replace(scope, tenant=ctx.caller.tenant_to_act_for(scope.tenant))
-    pages = ctx.run_on_each_node(
-        lambda conn: incidents.list_incidents(conn, scope, limit=limit, after=after, before=before),
-        ctx.nodes_to_query(scope.tenant),
-    )
-    return merge_node_pages(
-        pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=bool(before)
-    )
+    return incidents.list_incidents(ctx.conn, scope, limit=limit, after=after, before=before)
 
 
 def count_open_incidents(ctx: OperationContext) -> int:
     """Count the caller's open incidents, stopping at ``MAX_ROWS_COUNTED + 1``."""
-    return sum_capped_counts(ctx.run_on_each_node(incidents.count_open, ctx.nodes_to_query()))
+    return incidents.count_open(ctx.conn)
 
 
 def read_incident_report(
     ctx: OperationContext, id_: UUID, *, until: datetime | None = None, is_thorough: bool = False
 ) -> IncidentReport:
-    """Switch to an incident's node, and read the incident's report. Raises NotFoundError.
+    """Read an incident's report. Raises NotFoundError.
 
     With ``until``, its account lacks only events from before then. For ``is_thorough``, see
     ``read_account``.
     """
-    ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_audit_entries(ctx, incident)
     sub = get_subscription(ctx.conn, incident.subscription_id, with_removed=True)
@@ -129,11 +120,10 @@ def _read_audit_entries(ctx: OperationContext, incident: Incident) -> Sequence[A
         base_filter, since=incident.began_at - EDIT_LOOKBACK_PERIOD, until=incident.began_at
     )
     during = replace(base_filter, since=incident.began_at, until=incident.recovered_at)
-    entries = [
+    return [
         *list_audit_entries(ctx, before, limit=_MAX_PRE_INCIDENT_AUDIT_ENTRIES).rows,
         *list_audit_entries(ctx, during, limit=_MAX_AUDIT_ENTRIES_DURING).rows,
     ]
-    return [each.row for each in entries]
 
 
 def send_missing_events(
@@ -196,7 +186,7 @@ class _Sending:
     def send(self, until: datetime | None) -> None:
         """Send what is missing from before ``until``, unless an earlier call is doing so."""
         if running := [each for each in self._earlier if each.state == "RUNNING"]:
-            self.replay = bulk.get_merged_action(self._ctx, Replay, running[0].id)
+            self.replay = running[0]
             return
         self._start_replay(until)
         self._start_backfills(self._report.account)
@@ -211,8 +201,7 @@ class _Sending:
         if keeps_order:
             self._start_backfills(self._report.account)
             self._wait_until_queued([self.replay, *self.backfills], must=insists_on_order)
-        with ctx.using_node(ctx.current_node):
-            pauses.resume_subscription(ctx, self._sub.id)
+        pauses.resume_subscription(ctx, self._sub.id)
         self._start_backfills(read_account(ctx, self._report.incident, self._sub))
 
     def _start_replay(self, until: datetime | None) -> None:
@@ -296,7 +285,7 @@ def discard_missing_events(
         bulk.draft_discard(ctx, replace(scope, sub=(sub.id,)), reason=reason) for scope in scopes
     ]
     discards = [bulk.start_own_draft(ctx, draft) for draft in drafts if draft.eligible]
-    if periods := [each for each in account.off_periods if each.is_open]:
+    if periods := _periods_to_fetch(account):
         with ctx.audited_transaction("subscription.give_up", sub.id) as (conn, actor):
             accounts.give_up_passed_by(conn, sub.id, periods, actor=actor)
     return DiscardedMissingEvents(discards, account.to_fetch)
@@ -317,8 +306,6 @@ def _read_report_to_act_on(
     report = read_incident_report(ctx, id_, until=until, is_thorough=True)
     if report.subscription.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
-    if report.account.nodes_away:
-        raise ctx.node_unreachable_error(*sorted(ctx.unreachable_node_names))
     return replace(report, account=report.account.with_apart) if with_apart else report, until
 
 
@@ -330,9 +317,8 @@ def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
-def _periods_to_fetch(account: Account) -> Collection[OffPeriod]:
-    """Return each period that has events to fetch once, however many nodes have some."""
-    return {each.since: each for each in account.off_periods if each.is_open}.values()
+def _periods_to_fetch(account: Account) -> list[OffPeriod]:
+    return [each for each in account.off_periods if each.is_open]
 
 
 def _draft_backfill(ctx: OperationContext, sub: UUID, period: OffPeriod, reason: str) -> Replay:

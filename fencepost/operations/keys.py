@@ -1,7 +1,7 @@
-"""Listing and rotating the encryption keys. Both need the owner role and every node."""
+"""Listing and rotating the encryption keys. Both need the owner role."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -11,7 +11,6 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
 from fencepost.errors import ConflictError, FencepostError
 from fencepost.operations.context import OperationContext
-from fencepost.operations.fleet.keys import connect_to_all_databases
 from fencepost.store.configuration.keys import (
     DatabaseKeyStore,
     is_rotation_complete,
@@ -31,7 +30,6 @@ from fencepost.store.relay.keys import count_keyless_refusals, count_source_rows
 from fencepost.store.relay.visits import visit_sources
 from fencepost.store.sending.workers import find_workers_lacking_seal_key
 
-_DatabaseConnections = Sequence[Connection[Any]]
 _CountsByKind = Mapping[str, Counter[str | None]]
 
 
@@ -57,49 +55,43 @@ def list_keys(
     ctx: OperationContext, *, warn: Callable[[str], object]
 ) -> tuple[list[KeyListingRow], list[str]]:
     """Return the configured and used keys, and the sources whose rows could not be counted."""
-    with connect_to_all_databases(ctx) as (conns, _):
-        rings = _keyrings_by_setting(ctx, is_read_only=True)
-        # Sources come first, so that a row that is relayed meanwhile is not missed.
-        relay_counts, uncounted = _count_relay_rows(ctx.conn, rings)
-        rows: list[KeyListingRow] = []
-        for setting, ring in rings.items():
-            more_counts = relay_counts if setting == "FENCEPOST_KEYS" else {}
-            rows += _key_listing_rows(conns, setting, ring, more_counts)
-        for name, why in uncounted.items():
-            warn(f"source {name} may need any key, since {why}")
-        for setting, ring in rings.items():
-            if ring.kms_load_error is not None:
-                warn(f"{setting}: {ring.kms_load_error}")
+    rings = _keyrings_by_setting(ctx, is_read_only=True)
+    # Sources come first, so that a row that is relayed meanwhile is not missed.
+    relay_counts, uncounted = _count_relay_rows(ctx.conn, rings)
+    rows: list[KeyListingRow] = []
+    for setting, ring in rings.items():
+        more_counts = relay_counts if setting == "FENCEPOST_KEYS" else {}
+        rows += _key_listing_rows(ctx.conn, setting, ring, more_counts)
+    for name, why in uncounted.items():
+        warn(f"source {name} may need any key, since {why}")
+    for setting, ring in rings.items():
+        if ring.kms_load_error is not None:
+            warn(f"{setting}: {ring.kms_load_error}")
     return rows, list(uncounted)
 
 
 def rotate_keys(ctx: OperationContext, *, watch: ProgressBarFactory) -> Rotation:
     """Rewrap all stored data with the first key of each setting. Safe to interrupt and repeat."""
-    with connect_to_all_databases(ctx) as (conns, wait_for_copies):
-        owner = ctx.conn
-        rings = _keyrings_by_setting(ctx, is_read_only=False)
-        _require_workers_have_keys(conns, rings)
-        counts = {
-            kind: _count_rows_by_key(conns, kind, rings[kind.setting])
-            for kind in REWRAPPABLE_DATA_KINDS
-        }
-        for setting, ring in rings.items():
-            of_setting = [counts[kind] for kind in counts if kind.setting == setting]
-            _rotate_kms_key_if_needed(owner, ring, of_setting)
-        active = {setting: ring.sealing_key_id for setting, ring in rings.items()}
-        # Every node must have the new keys before any row is rewrapped with them.
-        wait_for_copies()
-        actor = ctx.caller.name
-        write_audit_entry(owner, actor=actor, action="keys.rotate", target="-", params=active)
-        totals = {
-            kind: by_key.total() - by_key[active[kind.setting]]
-            for kind, by_key in counts.items()
-            if by_key or not kind.is_optional
-        }
-        rotation = _rewrap_under_active_keys(conns, rings, totals, watch)
-        wait_for_copies()
-        if not rotation.failures:
-            record_rotation_complete(owner, list(active.values()))
+    conn = ctx.conn
+    rings = _keyrings_by_setting(ctx, is_read_only=False)
+    _require_workers_have_keys(conn, rings)
+    counts = {
+        kind: count_rows_by_key(conn, kind, rings[kind.setting]) for kind in REWRAPPABLE_DATA_KINDS
+    }
+    for setting, ring in rings.items():
+        of_setting = [counts[kind] for kind in counts if kind.setting == setting]
+        _rotate_kms_key_if_needed(conn, ring, of_setting)
+    active = {setting: ring.sealing_key_id for setting, ring in rings.items()}
+    actor = ctx.caller.name
+    write_audit_entry(conn, actor=actor, action="keys.rotate", target="-", params=active)
+    totals = {
+        kind: by_key.total() - by_key[active[kind.setting]]
+        for kind, by_key in counts.items()
+        if by_key or not kind.is_optional
+    }
+    rotation = _rewrap_under_active_keys(conn, rings, totals, watch)
+    if not rotation.failures:
+        record_rotation_complete(conn, list(active.values()))
     return rotation
 
 
@@ -111,25 +103,13 @@ def _keyrings_by_setting(ctx: OperationContext, *, is_read_only: bool) -> dict[s
     }
 
 
-def _require_workers_have_keys(conns: _DatabaseConnections, rings: Mapping[str, Keyring]) -> None:
+def _require_workers_have_keys(conn: Connection[Any], rings: Mapping[str, Keyring]) -> None:
     for purpose, setting in SETTING_NAME_BY_PURPOSE.items():
-        for conn in conns:
-            if lacking := find_workers_lacking_seal_key(conn, rings[setting], purpose):
-                raise ConflictError(
-                    f"worker {lacking[0]} lacks key {rings[setting].sealing_key_id}, so it could"
-                    f" not send what is rewrapped; add that key to its {setting} and restart it"
-                )
-
-
-def _count_rows_by_key(
-    conns: _DatabaseConnections, kind: SealedDataKind, ring: Keyring
-) -> Counter[str | None]:
-    """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
-    counts: Counter[str | None] = Counter()
-    for conn in conns:
-        node_counts = count_rows_by_key(conn, kind, ring)
-        counts = counts | node_counts if kind.is_copied else counts + node_counts
-    return counts
+        if lacking := find_workers_lacking_seal_key(conn, rings[setting], purpose):
+            raise ConflictError(
+                f"worker {lacking[0]} lacks key {rings[setting].sealing_key_id}, so it could"
+                f" not send what is rewrapped; add that key to its {setting} and restart it"
+            )
 
 
 def _count_relay_rows(
@@ -158,7 +138,7 @@ def _count_relay_rows(
 
 
 def _key_listing_rows(
-    conns: _DatabaseConnections, setting: str, ring: Keyring, more_counts: _CountsByKind
+    conn: Connection[Any], setting: str, ring: Keyring, more_counts: _CountsByKind
 ) -> Iterator[KeyListingRow]:
     """Yield a setting's keys in order, then the keys that are in use but not configured."""
     kinds = [
@@ -166,7 +146,7 @@ def _key_listing_rows(
         for kind in (*REWRAPPABLE_DATA_KINDS, IDEMPOTENCY_MAC_DATA_KIND)
         if kind.setting == setting
     ]
-    counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
+    counts = {kind.name: count_rows_by_key(conn, kind, ring) for kind in kinds}
     for name, of_kind in more_counts.items():
         counts.setdefault(name, Counter()).update(of_kind)
     used = {key for of_kind in counts.values() for key in of_kind}
@@ -186,19 +166,19 @@ def _row_counts_for_key(counts: _CountsByKind, key: str | None) -> dict[str, int
 
 
 def _rotate_kms_key_if_needed(
-    owner: Connection[Any], ring: Keyring, counts: Iterable[Counter[str | None]]
+    conn: Connection[Any], ring: Keyring, counts: Iterable[Counter[str | None]]
 ) -> None:
     """Create a new key if KMS holds the active key, unless resuming an interrupted rotation."""
     if ring.wrapped is None or not ring.seals_with_kms_key:
         return
     current = ring.sealing_key_id
     is_complete = all(of_kind.keys() <= {current} for of_kind in counts)
-    if is_complete or is_rotation_complete(owner, current):
+    if is_complete or is_rotation_complete(conn, current):
         ring.wrapped.rotate_sealing_key()
 
 
 def _rewrap_under_active_keys(
-    conns: _DatabaseConnections,
+    conn: Connection[Any],
     rings: Mapping[str, Keyring],
     totals: Mapping[SealedDataKind, int],
     watch: ProgressBarFactory,
@@ -208,12 +188,10 @@ def _rewrap_under_active_keys(
         if not total:
             continue
         processed = 0
-        writable = conns[:1] if kind.is_copied else conns
         with watch(f"Rewrapping {kind.name}", total) as show:
-            for conn in writable:
-                for batch in rewrap_in_batches(conn, rings[kind.setting], kind):
-                    rotation.rewrapped[kind.name] += batch.done
-                    rotation.failures.update(batch.failures)
-                    processed += batch.done + batch.failures.total()
-                    show(processed)
+            for batch in rewrap_in_batches(conn, rings[kind.setting], kind):
+                rotation.rewrapped[kind.name] += batch.done
+                rotation.failures.update(batch.failures)
+                processed += batch.done + batch.failures.total()
+                show(processed)
     return rotation

@@ -1,23 +1,15 @@
 """Turning new events into the requests that a worker would make, for ``fencepost listen``."""
 
-import heapq
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import islice
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from psycopg import Connection
 
 from fencepost import events, shapes, traces
-from fencepost.errors import (
-    KeyUnavailableError,
-    NotFoundError,
-    OverloadedError,
-    UndecryptableError,
-)
+from fencepost.errors import KeyUnavailableError, NotFoundError, OverloadedError, UndecryptableError
 from fencepost.expressions.sandbox import InputEvent, TransformedBody
 from fencepost.expressions.source import any_expression_reads_refs
 from fencepost.models import Subscription
@@ -33,7 +25,6 @@ from fencepost.subscriptions.options import SendingOptions
 from fencepost.subscriptions.request import build_request_headers
 
 MIN_SECONDS_BETWEEN_AUDITS: Final = 3600
-_OWNER_NODE_CURSOR_KEY: Final = ""
 # No more events are added to a poll's response once its payloads exceed this many bytes.
 _MAX_POLL_RESPONSE_BYTES: Final = 4_000_000
 # No more events are added to a poll's response once filters and transformations took this long.
@@ -42,23 +33,18 @@ _POLL_TRANSFORM_BUDGET_SECONDS: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class ListenerCursor:
-    """A listener's position on each node, and the subject and time of its last audit log entry.
-
-    ``position`` is for a single database or a fleet's owner; ``others`` for the other nodes, by id.
-    """
+    """A listener's position, and the subject and time of its last audit log entry."""
 
     position: listen.ListenPosition | None = None
     audited: str = ""
     audited_at: float = 0
-    others: dict[str, listen.ListenPosition] = field(default_factory=dict)
 
 
-class PolledEvent(NamedTuple):
-    """An event with its payload, or the reason it has none. ``source`` identifies its node."""
+class _LoadedEvent(NamedTuple):
+    """An event with its payload, or the reason it has none."""
 
     event: listen.CommittedEvent
     payload: bytes | str
-    source: str
     refs: Mapping[str, str]
 
 
@@ -72,24 +58,22 @@ class Listener:
     tenant: str | None
     event_types: Sequence[str] | None
 
-    def poll_events(self, cursor: ListenerCursor) -> tuple[list[shapes.HeardEvent], ListenerCursor]:
+    def poll_events(
+        self, cursor: ListenerCursor
+    ) -> tuple[list[shapes.PolledEvent], ListenerCursor]:
         """Return the requests for the events since a cursor, and the next cursor."""
-        positions = dict(cursor.others)
-        if cursor.position:
-            positions[_OWNER_NODE_CURSOR_KEY] = cursor.position
-        # Poll all nodes, because a tenant may move to any of them.
-        nodes = self.ctx.fleet.nodes
-        polls = self.ctx.run_on_each_node(lambda _: self._poll_current_node(positions), nodes)
-        merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
-        polled_events = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
-        _, first_poll, _ = polls[0]
-        cursor = self._audit(cursor, first_poll.start.polled_at, has_events=bool(polled_events))
+        with self.ctx.transaction() as conn:
+            poll = listen.read_new_events(
+                conn,
+                cursor.position,
+                sub=self.sub,
+                tenant=self.tenant,
+                event_types=self.event_types,
+            )
+            polled_events = self._read_payloads(conn, poll)
+        cursor = self._audit(cursor, poll.start.polled_at, has_events=bool(polled_events))
         requests = self._filter_and_transform_events(polled_events)
-        counts = Counter(one.source for one in polled_events[: len(requests)])
-        for source, poll, _ in polls:
-            positions[source] = poll.position_after_events(counts[source])
-        on_owner = positions.pop(_OWNER_NODE_CURSOR_KEY, None)
-        return requests, replace(cursor, position=on_owner, others=positions)
+        return requests, replace(cursor, position=poll.position_after_events(len(requests)))
 
     def _audit(self, cursor: ListenerCursor, now: float, *, has_events: bool) -> ListenerCursor:
         """Audit the first poll, and then each hour in which events were read."""
@@ -104,23 +88,11 @@ class Listener:
             write_audit_entry(conn, actor=actor, action="listen.poll", target=target, params=params)
         return replace(cursor, audited=subject, audited_at=now)
 
-    def _poll_current_node(
-        self, positions: Mapping[str, listen.ListenPosition]
-    ) -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
-        node = self.ctx.current_node
-        source = _OWNER_NODE_CURSOR_KEY if node is None or node.is_owner else node.id.hex
-        start = positions.get(source)
-        with self.ctx.transaction() as conn:
-            poll = listen.read_new_events(
-                conn, start, sub=self.sub, tenant=self.tenant, event_types=self.event_types
-            )
-            return source, poll, self._read_payloads(conn, poll, source)
-
     def _read_payloads(
-        self, conn: Connection[Any], poll: listen.PolledEvents, source: str
-    ) -> list[PolledEvent]:
+        self, conn: Connection[Any], poll: listen.PolledEvents
+    ) -> list[_LoadedEvent]:
         """Load the payloads, up to the size limit. A reason replaces an unreadable payload."""
-        polled_events: list[PolledEvent] = []
+        polled_events: list[_LoadedEvent] = []
         size = 0
         keyring = self.ctx.keyring
         with_refs = templates.needs_event_refs(self._header_templates)
@@ -142,19 +114,19 @@ class Listener:
                 detail = "" if self.ctx.caller.tenant else f": {error}"
                 message = f"The key of event {event.id} is missing{detail}"
                 raise KeyUnavailableError(message) from error
-            polled_events.append(PolledEvent(event, payload, source, refs))
+            polled_events.append(_LoadedEvent(event, payload, refs))
             size += len(payload)
             if size > _MAX_POLL_RESPONSE_BYTES:
                 break
         return polled_events
 
     def _filter_and_transform_events(
-        self, polled_events: Sequence[PolledEvent]
-    ) -> list[shapes.HeardEvent]:
+        self, polled_events: Sequence[_LoadedEvent]
+    ) -> list[shapes.PolledEvent]:
         """Filter and transform events until the time limit. The next poll gets the rest."""
-        requests: list[shapes.HeardEvent] = []
+        requests: list[shapes.PolledEvent] = []
         deadline = time.monotonic() + _POLL_TRANSFORM_BUDGET_SECONDS
-        for event, payload, _, refs in polled_events:
+        for event, payload, refs in polled_events:
             event_fields = event.id, event.event_type, event.created_at
             if isinstance(payload, str):
                 trial = ExpressionTrialResult(*event_fields, "not_tried", payload)
@@ -172,7 +144,7 @@ class Listener:
             body = body if trial.outcome == "sent" else None
             requests.append(
                 convert.json_from_attributes(
-                    shapes.HeardEvent,
+                    shapes.PolledEvent,
                     trial,
                     published_at=event.created_at,
                     body=body and convert.transformed_body_json(body),

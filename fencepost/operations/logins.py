@@ -1,7 +1,6 @@
 """Logging in and out, and what users do with their own password and sessions.
 
-A login has no caller yet, so nothing here is an ``audited_transaction``: each change goes to a
-fleet's owner, and is propagated, by itself.
+A login has no caller yet, so nothing here is an ``audited_transaction``.
 """
 
 from collections.abc import Sequence
@@ -41,38 +40,31 @@ class Browser:
 
 def log_in(ctx: OperationContext, browser: Browser, name: str, password: str) -> LoginResult:
     """Log in by password."""
-    ctx.switch_to_owner_node()
     login = logins.log_in(
         ctx.transaction, name, password, client=browser.client, device=browser.device
     )
     if login.session:
-        _finish_login(ctx, browser)
+        log_out(ctx, browser)
     return login
 
 
 def log_in_by_link(ctx: OperationContext, browser: Browser, token: str) -> LoginResult:
     """Use up a user's login link."""
-    ctx.switch_to_owner_node()
     with ctx.transaction() as conn:
         login = logins.redeem_login_link(conn, token, client=browser.client)
     if login.session:
-        _finish_login(ctx, browser)
+        log_out(ctx, browser)
     return login
 
 
 def log_in_to_portal(ctx: OperationContext, token: str) -> LoginResult:
     """Use up a portal link. The browser's other portal sessions continue."""
-    ctx.switch_to_owner_node()
     with ctx.transaction() as conn:
-        login = logins.redeem_portal_link(conn, token)
-    if login.session:
-        ctx.propagate_edits()
-    return login
+        return logins.redeem_portal_link(conn, token)
 
 
 def log_in_by_sso(ctx: OperationContext, browser: Browser, identity: AuthenticatedUser) -> str:
     """Return a session for the person whom the provider authenticated, or raise ForbiddenError."""
-    ctx.switch_to_owner_node()
     login = LoginResult()
     with ctx.transaction() as conn:
         user = identities.sync_sso_user(
@@ -85,7 +77,7 @@ def log_in_by_sso(ctx: OperationContext, browser: Browser, identity: Authenticat
         if user and identity.role and not user.disabled_at:
             login = logins.open_audited_session(conn, user, browser.client, by="sso")
     if login.session:
-        _finish_login(ctx, browser)
+        log_out(ctx, browser)
         return login.session
     name = user.name if user else escape_and_truncate(identity.name, limit=64)
     reason = f"{name} is disabled" if user and user.disabled_at else f"{name} has no role"
@@ -97,20 +89,7 @@ def log_in_by_sso(ctx: OperationContext, browser: Browser, identity: Authenticat
 
 
 def log_out(ctx: OperationContext, browser: Browser) -> None:
-    """End the browser's session, or raise NodeUnreachableError."""
-    ctx.switch_to_owner_node()
-    with ctx.using_node(ctx.current_node):  # this translates an outage that begins now
-        _end_session(ctx, browser)
-    ctx.propagate_edits()
-
-
-def _finish_login(ctx: OperationContext, browser: Browser) -> None:
-    """End the browser's previous session, and bring the new one to every node."""
-    _end_session(ctx, browser)
-    ctx.propagate_edits()
-
-
-def _end_session(ctx: OperationContext, browser: Browser) -> None:
+    """End the session that the browser came with, if it has one."""
     if browser.session:
         with ctx.transaction() as conn:
             logins.log_out(conn, browser.session)
@@ -137,7 +116,6 @@ def change_own_password(
     ctx: OperationContext, browser: Browser, id_: UUID, *, name: str, current: str, new: str
 ) -> str:
     """Change the caller's password, which ends all their sessions. Return a new session."""
-    ctx.switch_to_owner_node()
     with ctx.transaction() as conn:
         sessions = logins.list_sessions(conn, id_, current=browser.session_hash)
     if needs_current_password(sessions):
@@ -146,7 +124,7 @@ def change_own_password(
     with ctx.transaction() as conn:
         identities.set_password(conn, id_, password_hash, actor=ctx.caller.name)
         session = logins.open_session(conn, id_, client=browser.client)
-    _finish_login(ctx, browser)
+    log_out(ctx, browser)
     return session
 
 
@@ -162,13 +140,11 @@ def _check_password(ctx: OperationContext, browser: Browser, name: str, password
 
 def end_own_sessions(ctx: OperationContext, browser: Browser, id_: UUID, only: UUID | None) -> None:
     """End all of the caller's sessions except this browser's, or only one."""
-    ctx.switch_to_owner_node()
     with ctx.transaction() as conn:
         if only is None:
             logins.end_user_sessions(conn, id_, actor=ctx.caller.name, but=browser.session_hash)
         else:
             logins.end_session(conn, id_, only, actor=ctx.caller.name)
-    ctx.propagate_edits()
 
 
 # Denials

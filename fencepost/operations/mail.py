@@ -24,7 +24,6 @@ def queue_test_mail(ctx: OperationContext, recipient: str) -> MailSendingStatus:
         address = ""
     if not address:
         raise InvalidInputError("recipient", "Enter one e-mail address, such as ops@example.com.")
-    ctx.switch_to_owner_node()
     with ctx.audited_transaction("mail.test") as (conn, actor):
         id_ = mail.queue_test_message(conn, address)
         log_single_object_action(conn, actor, "mail.test", id_, {"recipient": address})
@@ -33,22 +32,18 @@ def queue_test_mail(ctx: OperationContext, recipient: str) -> MailSendingStatus:
 
 def read_test_mail_status(ctx: OperationContext, id_: UUID) -> MailSendingStatus:
     """Return the status of a test e-mail, or raise NotFoundError."""
-    ctx.switch_to_owner_node()
     return mail.read_test_message_status(ctx.conn, id_)
 
 
 def list_unsent_mail(ctx: OperationContext, *, limit: int) -> list[MailSendingStatus]:
-    """List the newest messages of all nodes that wait or have failed, the operators' first."""
-    by_node = ctx.run_on_each_node(lambda conn: mail.list_unsent_messages(conn, limit))
-    messages = [message for of_node in by_node for message in of_node]
-    messages.sort(key=lambda message: (message.tenant is None, message.created_at), reverse=True)
-    return messages[:limit]
+    """List the newest messages that wait or have failed, the operators' first."""
+    return mail.list_unsent_messages(ctx.conn, limit)
 
 
 def list_mail_about_incident(
     ctx: OperationContext, incident_id: UUID, tenant: str | None, since: datetime
 ) -> list[MailSendingStatus]:
-    """List the current node's messages about an incident, as the caller may see them."""
+    """List the messages about an incident, as the caller may see them."""
     messages = mail.list_mail_about_incident(ctx.conn, incident_id, tenant, since)
     if ctx.caller.may_see_alert_addresses:
         return messages

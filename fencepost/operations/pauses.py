@@ -78,12 +78,10 @@ def resume_subscription(
 
     Raises MoreThanShownError.
     """
-    if discard or shown:
-        ctx.switch_to_owner_node()
-        if (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
-            until = _check_paused(ctx, shown, partial(count_paused_by_subscription, ctx, sub))
-            if discard:
-                _discard_backlog(ctx, DeliveryFilter(sub=(id_,), until=until), patience)
+    if (discard or shown) and (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
+        until = _check_paused(ctx, shown, partial(count_paused_by_subscription, ctx, sub))
+        if discard:
+            _discard_backlog(ctx, DeliveryFilter(sub=(id_,), until=until), patience)
     with ctx.audited_transaction("subscription.resume", id_) as (conn, actor):
         return subscriptions.resume_subscription(conn, id_, actor=actor, cause=ctx.caller.cause)
 
@@ -100,13 +98,11 @@ def resume_tenant(
 
     Raises MoreThanShownError.
     """
-    if discard or shown:
-        ctx.switch_to_owner_node()
-        if tenants.get_tenant(ctx.conn, tenant).state == "paused":
-            until = _check_paused(ctx, shown, partial(count_paused_by_tenant, ctx, tenant))
-            for subs in _active_subscriptions_in_groups(ctx, tenant) if discard else ():
-                scope = DeliveryFilter(tenant=(tenant,), sub=subs, until=until)
-                _discard_backlog(ctx, scope, patience)
+    if (discard or shown) and tenants.get_tenant(ctx.conn, tenant).state == "paused":
+        until = _check_paused(ctx, shown, partial(count_paused_by_tenant, ctx, tenant))
+        for subs in _active_subscriptions_in_groups(ctx, tenant) if discard else ():
+            scope = DeliveryFilter(tenant=(tenant,), sub=subs, until=until)
+            _discard_backlog(ctx, scope, patience)
     with ctx.audited_transaction("tenant.resume", tenant) as (conn, actor):
         return tenants.resume_tenant(conn, tenant, actor=actor)
 

@@ -12,7 +12,7 @@ from fencepost.errors import (
 from fencepost.expressions.sandbox import TransformedBody
 from fencepost.models import Event
 from fencepost.operations.context import OperationContext
-from fencepost.operations.deliveries import switch_to_event_node
+from fencepost.operations.deliveries import get_event
 from fencepost.store.history import events
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.deliveries import get_delivery
@@ -72,8 +72,8 @@ def reveal_transformed_body(ctx: OperationContext, delivery_id: UUID) -> Transfo
 
 
 def erase_event(ctx: OperationContext, event_id: UUID, *, reason: str | None = None) -> Event:
-    """Switch to an event's node, and delete its payload, references and responses."""
-    switch_to_event_node(ctx, event_id)
+    """Delete an event's payload, references and responses."""
+    get_event(ctx, event_id)  # its error explains the id of a row that the relay refused
     asked = {"reason": reason}
     with ctx.audited_transaction("event.erase", event_id, request_params=asked) as (conn, actor):
         return events.erase_event(conn, event_id, actor=actor, reason=reason)

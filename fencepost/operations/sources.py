@@ -1,4 +1,4 @@
-"""Managing sources and their refused rows. In a fleet, all are stored on the owner node."""
+"""Managing sources and their refused rows."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +10,7 @@ from uuid import UUID
 
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import UnsentScope
-from fencepost.errors import ConflictError, FencepostError, InvalidInputError, NodeUnreachableError
+from fencepost.errors import ConflictError, FencepostError, InvalidInputError
 from fencepost.operations.context import OperationContext
 from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
@@ -94,7 +94,6 @@ def check_source(ctx: OperationContext, spec: SourceSettings) -> Inspection:
 
 def list_all_sources(ctx: OperationContext) -> Sequence[Source]:
     """Return all sources, sorted by name."""
-    ctx.switch_to_owner_node()
     return sources.list_sources(ctx.conn)
 
 
@@ -102,14 +101,11 @@ def count_unsent_rows(ctx: OperationContext, scope: UnsentScope) -> dict[str, in
     """Count each source's waiting rows in a scope. None means paused, or no answer in time."""
     counts: dict[str, int | None] = {}
     specs = []
-    with suppress(NodeUnreachableError), ctx.using_owner_node():
-        for source in sources.list_sources(ctx.conn):
-            counts[source.name] = None
-            if source.paused_at is None:
-                with suppress(FencepostError):  # the key of its URL may be missing
-                    specs.append(
-                        sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source)
-                    )
+    for source in sources.list_sources(ctx.conn):
+        counts[source.name] = None
+        if source.paused_at is None:
+            with suppress(FencepostError):  # the key of its URL may be missing
+                specs.append(sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source))
     now = read_database_time(ctx.conn)
     began = time.monotonic()
 
@@ -122,13 +118,11 @@ def count_unsent_rows(ctx: OperationContext, scope: UnsentScope) -> dict[str, in
 
 def get_source_by_name(ctx: OperationContext, name: str) -> Source:
     """Return a source, or raise NotFoundError."""
-    ctx.switch_to_owner_node()
     return sources.get_source(ctx.conn, name)
 
 
 def register_source(ctx: OperationContext, spec: SourceSettings) -> Source:
     """Add a source, which a worker then relays."""
-    ctx.switch_to_owner_node()
     with ctx.audited_transaction("source.add", spec.name) as (conn, actor):
         return sources.add_source(conn, ctx.endpoint_keyring, spec, actor=actor)
 
@@ -159,7 +153,6 @@ def replace_source_settings(ctx: OperationContext, spec: SourceSettings) -> Sour
 
 def pause_or_resume_source(ctx: OperationContext, name: str, *, is_paused: bool) -> Source:
     """Pause or resume a source. While it is paused, its rows wait and nobody connects to it."""
-    ctx.switch_to_owner_node()
     action = "source.pause" if is_paused else "source.resume"
     with ctx.audited_transaction(action, name) as (conn, actor):
         return sources.set_source_paused(conn, name, is_paused=is_paused, actor=actor)
@@ -167,7 +160,6 @@ def pause_or_resume_source(ctx: OperationContext, name: str, *, is_paused: bool)
 
 def unregister_source(ctx: OperationContext, name: str) -> Source:
     """Remove a source. Its table and the rows in it stay."""
-    ctx.switch_to_owner_node()
     with ctx.audited_transaction("source.remove", name) as (conn, actor):
         return sources.remove_source(conn, name, actor=actor)
 
@@ -191,10 +183,8 @@ def list_refused_rows(
 def explain_refused_event(ctx: OperationContext, text: str) -> str | None:
     """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:
-        with suppress(ValueError, NodeUnreachableError):
-            id_ = UUID(text)
-            ctx.switch_to_owner_node()
-            return refusals.explain_refused_event(ctx.conn, id_)
+        with suppress(ValueError):
+            return refusals.explain_refused_event(ctx.conn, UUID(text))
     return None
 
 

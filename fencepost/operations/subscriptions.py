@@ -10,9 +10,6 @@ from uuid import UUID
 from fencepost.errors import ConflictError, ForbiddenError, InvalidInputError, RateLimitedError
 from fencepost.models import Subscription
 from fencepost.operations.context import OperationContext
-from fencepost.operations.fleet.publishing import (
-    publish_for_tenant,
-)
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import read_old_secrets_expiry, unseal_urls
 from fencepost.store.history.audit import write_audit_entry
@@ -135,8 +132,6 @@ def apply_validated_change(
     ctx: OperationContext, old: Subscription, change: SubscriptionChange
 ) -> Subscription:
     """Apply a validated change. Call this in the transaction of an audited action."""
-    if ctx.caller.tenant is not None and change.endpoint is not None:
-        _check_url_may_change(ctx, old.id)
     return subscriptions.update_subscription(
         ctx.conn, ctx.endpoint_keyring, old.id, change, actor=ctx.caller.name
     )
@@ -215,17 +210,6 @@ def _check_signature_scheme_allowed(
         raise ForbiddenError(f"Customers sign with {' or '.join(schemes)}.")
 
 
-def _check_url_may_change(ctx: OperationContext, id_: UUID) -> None:
-    """Refuse a URL change while deliveries from before the subscription had a tenant are pending.
-
-    On a single database a trigger does this check. Raises ConflictError or NodeUnreachableError.
-    """
-    for node in ctx.fleet:
-        with ctx.using_node(node), ctx.make_node_connector()(node) as conn:
-            if not subscriptions.check_url_change_allowed(conn, id_):
-                return
-
-
 def rotate_signing_secret(
     ctx: OperationContext,
     id_: UUID,
@@ -260,28 +244,23 @@ def revoke_old_secrets(ctx: OperationContext, id_: UUID) -> tuple[Subscription, 
 
 
 def send_test_event(ctx: OperationContext, id_: UUID, event_type: str | None = None) -> UUID:
-    """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
-
-    def publish() -> UUID:
-        with ctx.audited_transaction("subscription.test", id_) as (conn, actor):
-            if ctx.caller.tenant is not None:
-                subscriptions.serialize_tenant_limit_checks(conn, ctx.caller.tenant)
-                recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
-                if recent_tests >= MAX_TEST_EVENTS_PER_MINUTE:
-                    limit = MAX_TEST_EVENTS_PER_MINUTE
-                    why = f"You can send {limit} tests a minute. Wait, then try again."
-                    raise RateLimitedError(why, retry_after=60)
-            return publish_test_event(
-                conn,
-                id_,
-                producer=ctx.producer(),
-                actor=actor,
-                event_type=event_type,
-                conventions=ctx.settings.conventions,
-            )
-
-    tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
-    return publish_for_tenant(ctx, tenant, publish)
+    """Publish a test event, and return its id. Tenants are rate limited."""
+    with ctx.audited_transaction("subscription.test", id_) as (conn, actor):
+        if ctx.caller.tenant is not None:
+            subscriptions.serialize_tenant_limit_checks(conn, ctx.caller.tenant)
+            recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
+            if recent_tests >= MAX_TEST_EVENTS_PER_MINUTE:
+                limit = MAX_TEST_EVENTS_PER_MINUTE
+                why = f"You can send {limit} tests a minute. Wait, then try again."
+                raise RateLimitedError(why, retry_after=60)
+        return publish_test_event(
+            conn,
+            id_,
+            producer=ctx.producer(),
+            actor=actor,
+            event_type=event_type,
+            conventions=ctx.settings.conventions,
+        )
 
 
 def preview_filter_and_transform(
@@ -321,18 +300,8 @@ def try_expressions_on_events(
     limit: int = bodies.DEFAULT_SAMPLE_EVENT_COUNT,
 ) -> list[bodies.ExpressionTrialResult]:
     """Try a filter and transform on the newest events of their types. Results reveal payloads."""
-    samples_by_node = ctx.run_on_each_node(
-        lambda conn: bodies.read_recent_events_of_types(
-            conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
-        ),
-        ctx.nodes_to_query(terms.tenant),
+    samples = bodies.read_recent_events_of_types(
+        ctx.conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
     )
     ctx.release_connections()
-    by_id = {}
-    for sample in itertools.chain.from_iterable(samples_by_node):
-        event_id = (
-            sample.event_id if isinstance(sample, bodies.ExpressionTrialResult) else sample.id
-        )
-        by_id[event_id] = sample
-    newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
-    return bodies.try_expressions_on_samples(newest, terms, owner=terms.tenant or "")
+    return bodies.try_expressions_on_samples(samples, terms, owner=terms.tenant or "")

@@ -1,17 +1,13 @@
 """Changing and reading tenants, and their portal access."""
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from psycopg import Connection
 
-from fencepost.errors import NodeUnreachableError
 from fencepost.models import ApiToken, Tenant, TenantHealthStats
 from fencepost.operations.context import OperationContext
-from fencepost.operations.fleet.tenants import require_erasure_scans_done, with_erasure_on_nodes
-from fencepost.operations.statistics import QueryBatch
 from fencepost.store.access import identities
 from fencepost.store.access.logins import PortalGuest
 from fencepost.store.configuration import tenants
@@ -19,18 +15,14 @@ from fencepost.store.relay import erasures
 
 
 def create_or_update_tenant(
-    ctx: OperationContext, id_: str, limits: Mapping[str, object], *, node: str | None = None
+    ctx: OperationContext, id_: str, limits: Mapping[str, object]
 ) -> Tenant:
     """Create a tenant, or set the given limits if it exists.
 
-    Raises ConflictError if the tenant was removed and its nodes are still finding events to erase.
+    Raises ConflictError if the tenant was removed and workers are still finding events to erase.
     """
-    if node is not None and not ctx.fleet:
-        ctx.refresh_fleet()  # the database may have only just become a fleet
-    asked = {**limits, "node": node} if node else limits
-    with ctx.audited_transaction("tenant.create", id_, request_params=asked) as (conn, actor):
-        require_erasure_scans_done(ctx, id_)
-        return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
+    with ctx.audited_transaction("tenant.create", id_, request_params=limits) as (conn, actor):
+        return tenants.create_tenant(conn, id_, limits, actor=actor)
 
 
 def update_tenant(
@@ -84,16 +76,12 @@ def end_portal_sessions(
 def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1) -> Tenant:
     """Remove a tenant, and erase the first ``batches`` of its data. Workers erase the rest."""
     with ctx.audited_transaction("tenant.remove", id_) as (conn, actor):
-        removed = tenants.remove_tenant(conn, id_, actor=actor)
-
-    with suppress(NodeUnreachableError):
-        for _ in range(batches):
-            if not any(
-                ctx.transact_on_each_node(lambda conn: tenants.erase_tenant_data_batch(conn, id_))
-            ):
+        tenants.remove_tenant(conn, id_, actor=actor)
+    for _ in range(batches):
+        with ctx.transaction() as conn:
+            if not tenants.erase_tenant_data_batch(conn, id_):
                 break
-        return read_tenant(ctx, id_)
-    return replace(removed, erased_at=None)
+    return read_tenant(ctx, id_)
 
 
 def list_all_tenants(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
@@ -112,23 +100,16 @@ def read_tenant(ctx: OperationContext, id_: str) -> Tenant:
 
 
 def with_erasure_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
-    """Return the tenant, with ``erased_at`` set only if no node and no source has its data."""
+    """Return the tenant, with ``erased_at`` set only if no source has its data either."""
     if tenant.removed_at is None:
         return tenant
-    awaited = _list_awaited_sources(ctx, tenant.id)
-    if awaited is None or awaited:
-        return replace(tenant, erased_at=None, awaited_sources=awaited or ())
-    return with_erasure_on_nodes(ctx, tenant)
-
-
-def _list_awaited_sources(ctx: OperationContext, id_: str) -> Sequence[str] | None:
-    """Return None if the caller may not see sources, or the owner cannot be asked."""
-    if ctx.caller.tenant is None:
-        with suppress(NodeUnreachableError), ctx.using_owner_node():
-            return erasures.list_awaited_sources(ctx.conn, id_)
-    return None
+    if ctx.caller.tenant is not None:  # a bound caller may not see sources
+        return replace(tenant, erased_at=None, awaited_sources=())
+    if awaited := erasures.list_awaited_sources(ctx.conn, tenant.id):
+        return replace(tenant, erased_at=None, awaited_sources=awaited)
+    return tenant
 
 
 def read_health_and_erasure(ctx: OperationContext, tenant: Tenant) -> TenantHealthStats:
     """Return a tenant's endpoint statistics and, if it was removed, the progress of erasure."""
-    return QueryBatch(ctx, tenant.id).add_query(tenants.read_health_and_erasure, tenant)()
+    return tenants.read_health_and_erasure(ctx.conn, tenant)

@@ -4,10 +4,9 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.errors import ConflictError, SchemaError
+from fencepost.errors import SchemaError
 from fencepost.settings import Settings
 from fencepost.store.connections import take_role
-from fencepost.store.fleet import read_fleet
 from fencepost.store.installation import ddl, uninstall
 from fencepost.store.installation.grants import list_misowned_objects
 from fencepost.store.installation.objects import SchemaObject, list_installed_objects
@@ -25,8 +24,6 @@ def list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObjec
     objects = list_installed_objects(conn, schema, head_revision())
     if list_misowned_objects(objects):
         raise SchemaError(MISSING_GRANTS_MESSAGE)
-    if read_fleet(conn):
-        raise ConflictError("this database is a node of a fleet; first run: fencepost node remove")
     return objects
 
 

@@ -293,11 +293,11 @@ def test_prune_keeps_other_sections_and_other_customers(apply, fencepost):
 
 def test_prune_refuses_to_remove_a_private_event_type(apply, fencepost):
     apply("event_types: [{name: a.b}]")
-    fencepost.run("event-type", "update", "a.b", "--feature", "beta")
+    fencepost.run("event-type", "edit", "a.b", "--feature", "beta")
     assert "would open its events" in apply("event_types: []", "--prune", status=2).stderr
-    typo = fencepost.run("tenant", "create", "acme", "--feature", "beta", "--feature", "bta")
+    typo = fencepost.run("tenant", "add", "acme", "--feature", "beta", "--feature", "bta")
     assert typo.stderr == "warning: no event type names the feature bta\n"
-    fencepost.run("event-type", "update", "a.b", "--feature", "none", "--internal")
+    fencepost.run("event-type", "edit", "a.b", "--feature", "none", "--internal")
     assert "is private" in fencepost.run("event-type", "remove", "a.b", "--yes", status=1).stderr
 
 
@@ -374,7 +374,7 @@ def test_entry_that_conflicts_with_stored_data_rolls_back_the_apply(apply, fence
     assert names(fencepost) == ["old"]
     twin = fencepost.json("subscription", "add", "old", f"{URL}/2")
     assert twin["id"] in apply(listing("name: old"), status=2).stderr
-    fencepost.run("tenant", "create", "gone")
+    fencepost.run("tenant", "add", "gone")
     fencepost.run("tenant", "remove", "gone", "--yes")
     assert "was removed" in apply("tenants: [{id: gone, max_in_flight: 1}]", status=2).stderr
 

@@ -1,9 +1,8 @@
-"""``fencepost compression`` stores a choice, which an upgraded installation may lack."""
+"""``fencepost compression`` stores a choice."""
 
 import pytest
 
-from fencepost.store.connections import connect
-from support.commands import Commands, findings
+from support.commands import Commands
 
 
 @pytest.fixture
@@ -18,13 +17,3 @@ def test_new_installation_compresses_and_each_switch_is_audited(commands, record
         assert commands.run("compression", "show").stdout == f"Compression is {word}.\n"
     log = records.conn.execute("SELECT action, outcome FROM webhook_operator_actions")
     assert sorted(log) == [("compression.off", "done"), ("compression.on", "done")]
-
-
-@pytest.mark.slow
-def test_doctor_suggests_compression_until_it_is_set(commands, db_url):
-    with connect(db_url, role="owner") as owner:
-        owner.execute("UPDATE webhook_publish_settings SET compress = NULL")
-    commands.run("migrate")
-    assert "fencepost compression on" in "".join(findings(commands))
-    commands.run("compression", "off")
-    assert "fencepost compression on" not in "".join(findings(commands))

@@ -35,7 +35,7 @@ def test_migrating_again_keeps_changes_to_the_first_admin_and_token(fencepost, d
     fencepost.run("user", "set-password", "admin", "--password-stdin", stdin="a better password")
     fencepost.run("user", "add", "dana", "--role", "admin", "--password-stdin", stdin="x" * 12)
     fencepost.run("user", "disable", "admin")
-    fencepost.run("token", "revoke", "FENCEPOST_ADMIN_TOKEN")
+    fencepost.run("token", "remove", "FENCEPOST_ADMIN_TOKEN")
     before = rows(db)
 
     assert "was revoked" in fencepost.run("migrate", **SECRETS).stdout
@@ -62,7 +62,7 @@ def test_concurrent_runs_add_one_admin_and_one_token(settings, db_url, db, monke
 
 
 def test_generated_api_token_is_rejected_as_the_admin_token_setting(fencepost, db):
-    text = fencepost.run("token", "create", "shop", "--role", "viewer").stdout.strip()
+    text = fencepost.run("token", "add", "shop", "--role", "viewer").stdout.strip()
     assert authenticate_token(db, text[-43:]) is None
     assert "new secret" in fencepost.run("migrate", status=2, admin_token=text).stderr
 

@@ -72,8 +72,8 @@ def test_on_a_terminal_the_password_is_asked_for_twice_and_not_shown(
 
 
 def test_a_token_is_printed_once_and_works(fencepost: Commands, db_url: str) -> None:
-    text = fencepost.run("token", "create", "ci", "--role", "viewer", "--days", "30").stdout.strip()
-    as_json = fencepost.json("token", "create", "ci", "--role", "admin")
+    text = fencepost.run("token", "add", "ci", "--role", "viewer", "--days", "30").stdout.strip()
+    as_json = fencepost.json("token", "add", "ci", "--role", "admin")
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_dashboard")
         found, admin = authenticate_token(conn, text), authenticate_token(conn, as_json["token"])
@@ -86,14 +86,14 @@ def test_a_token_is_printed_once_and_works(fencepost: Commands, db_url: str) -> 
 
 def test_a_token_is_listed_and_revoked_by_name_or_id(fencepost: Commands) -> None:
     for name, scope in zip(("ci", "ci", "shop"), ("events", "stats", "events"), strict=True):
-        fencepost.run("token", "create", name, "--role", "operator", "--scope", scope)
+        fencepost.run("token", "add", name, "--role", "operator", "--scope", scope)
     listed = fencepost.json("token", "list")["data"]
     assert [(one["name"], one["scopes"]) for one in listed] == [
         ("shop", ["events"]), ("ci", ["stats"]), ("ci", ["events"])
     ]  # fmt: skip
-    assert fencepost.run("token", "revoke", "ci").stdout == "Revoked 2 tokens of ci.\n"
-    assert "no token 'ci'" in fencepost.run("token", "revoke", "ci", status=1).stderr
-    assert "1 token of shop" in fencepost.run("token", "revoke", listed[0]["id"]).stdout
+    assert fencepost.run("token", "remove", "ci").stdout == "Revoked 2 tokens of ci.\n"
+    assert "no token 'ci'" in fencepost.run("token", "remove", "ci", status=1).stderr
+    assert "1 token of shop" in fencepost.run("token", "remove", listed[0]["id"]).stdout
     assert fencepost.run("token", "list").stdout.count("events") == 2
 
 
@@ -104,7 +104,7 @@ def test_user_commands_show_change_log_out_and_disable_a_user(
         fencepost.run(
             "user", "add", name, "--role", "admin", "--password-stdin", stdin=f"{PASSWORD}\n"
         )
-    assert fencepost.run("user", "set-role", "eve", "--role", "viewer").stdout == "Eve is viewer.\n"
+    assert fencepost.run("user", "edit", "eve", "--role", "viewer").stdout == "Eve is viewer.\n"
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_dashboard")
         assert log_in(conn, "eve").user is not None
@@ -125,39 +125,39 @@ def test_user_commands_show_change_log_out_and_disable_a_user(
 
 
 def test_revoking_a_token_name_that_tenants_share_needs_a_tenant(fencepost: Commands) -> None:
-    create = ("token", "create", "ci", "--role", "operator", "--tenant")
+    create = ("token", "add", "ci", "--role", "operator", "--tenant")
     for tenant in ("acme", "globex"):
         assert fencepost.json(*create, tenant)["tenant"] == tenant
-    assert "--tenant" in fencepost.run("token", "revoke", "ci", status=1).stderr
-    assert "1 token" in fencepost.run("token", "revoke", "ci", "--tenant", "acme").stdout
+    assert "--tenant" in fencepost.run("token", "remove", "ci", status=1).stderr
+    assert "1 token" in fencepost.run("token", "remove", "ci", "--tenant", "acme").stdout
     listed = fencepost.run("token", "list", "--tenant", "globex").stdout
     assert "globex" in listed
     assert "acme" not in listed
 
 
 def test_revoking_a_token_lists_the_tokens_it_created(fencepost: Commands, db_url: str) -> None:
-    text = fencepost.json("token", "create", "ci", "--role", "admin")["token"]
+    text = fencepost.json("token", "add", "ci", "--role", "admin")["token"]
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_dashboard")
         create_token(
             conn, "its child", role="viewer", actor="ci", parent=authenticate_token(conn, text)
         )
-    assert "its child" in fencepost.run("token", "revoke", "ci").stdout
+    assert "its child" in fencepost.run("token", "remove", "ci").stdout
 
 
 def test_a_customers_token_needs_a_tenant(fencepost: Commands) -> None:
-    create = ("token", "create", "api", "--role", "customer")
+    create = ("token", "add", "api", "--role", "customer")
     assert fencepost.json(*create, "--tenant", "acme")["role"] == "customer"
     assert "needs a tenant" in fencepost.run(*create, status=2).stderr
 
 
 def test_revoking_spares_another_tenants_token_with_a_matching_name(fencepost: Commands) -> None:
-    create = ("token", "create", "--role", "viewer")
+    create = ("token", "add", "--role", "viewer")
     bound = fencepost.json(*create, "bound", "--tenant", "acme")["id"]
     fencepost.run(*create, "ci")
     for name in ("ci", bound):
         fencepost.run(*create, name, "--tenant", "globex")
-        assert "1 token" in fencepost.run("token", "revoke", name).stdout
-        fencepost.run("token", "revoke", name, status=1)
+        assert "1 token" in fencepost.run("token", "remove", name).stdout
+        fencepost.run("token", "remove", name, status=1)
     theirs = fencepost.json("token", "list", "--tenant", "globex")["data"]
     assert [one["revoked_at"] for one in theirs] == [None, None]

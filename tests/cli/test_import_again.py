@@ -6,7 +6,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from support.programs import command_as, of_release
 from support.svix import TOKEN, FakeSvix
 
 pytestmark = pytest.mark.slow
@@ -107,13 +106,13 @@ def test_cleared_http_method_resets_to_the_installations_default(fencepost, reco
     assert records.value("SELECT http_method FROM webhook_subscriptions") == "PUT"
 
 
-def test_plan_names_adopted_subscriptions_and_those_it_does_not_prune(imported, fencepost):
+def test_plan_names_adopted_subscriptions_and_prunes_no_other(imported, fencepost):
     common = f"tenant: acme, url: '{URL}/in', signature_scheme: github"
     entries = f"{{name: pilot, secret: one, {common}}}, {{name: ERP 3f9a1c, {common}}}"
     fencepost.run("apply", "-f-", stdin=f"subscriptions: [{entries}]")
     assert "the row replaces its settings" in imported([ONE])
     file = fencepost.run_quietly(*IMPORT, "-", "-o-", stdin=f"{HEADINGS}\n{ONE}").stdout
-    assert "'ERP 3f9a1c' stays" in fencepost.run("apply", "-f-", "--prune", stdin=file).stderr
+    assert "ERP 3f9a1c" not in fencepost.run("apply", "-f-", "--prune", stdin=file).stdout
 
 
 def test_pruning_with_an_import_spares_the_tenants_settings(fencepost):
@@ -139,16 +138,11 @@ def test_merged_subscription_is_kept_when_one_row_changes_its_url(imported, stor
     assert stored()["b"] == before["ab"]
 
 
-def test_subscriptions_imported_by_version_0_5_are_adopted(
-    imported, stored, environ, db_url, tmp_path
-):
+def test_subscriptions_imported_without_ids_are_adopted(imported, stored):
     typed = "https://A.example"  # which is stored in lower case
     merged = [f"3,acme,{URL}/rows,three,c", f"4,acme,{URL}/rows,three,d"]
     rows = [ONE, TWIN, *merged, f"5,acme,{typed}/old,five,e", f"6,acme,{typed}/gone,six,f"]
-    table, file = tmp_path / "t.csv", tmp_path / "t.yaml"
-    table.write_text("\n".join([HEADINGS, *rows]))
-    for command in ((*IMPORT, str(table), f"-o{file}"), ("apply", f"-f{file}")):
-        command_as(of_release("0.5.0", environ(db_url)), tmp_path / "log", *command)
+    imported(["," + row.partition(",")[2] for row in rows])
     before = stored()
     rows = [row.replace("/old", "/new") for row in reversed(rows[:-1])]
     assert "1 to add" in imported([f"b1,acme,{URL}/refunds,five,r"], "--dry-run")

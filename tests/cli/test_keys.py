@@ -279,9 +279,8 @@ def test_saved_idempotent_api_responses_are_rotated(fencepost, owner):
 
 def test_every_encrypted_column_is_rotated(owner):
     not_rewrapped = {
-        "token_hash",
+        "credential_hash",
         "link_hash",
-        "secret_hash",
         "key_hash",
         "mac",
         "payload",

@@ -22,9 +22,7 @@ OF_OTHER_COMMANDS = {
     "argon2",
     "cryptography.x509",
     "fencepost.operations.bulk",
-    "fencepost.operations.statistics",
     "fencepost.shapes",
-    "fencepost.store.fleet.moves",
     "fencepost.store.relay",
     "urllib3",
 }

@@ -15,7 +15,7 @@ from support.commands import Commands, Environ
 
 NAMED = (
     "demo up migrate worker dashboard publish subscription delivery dlq event user token doctor"
-    " keys stats verify bench units tenant search event-type apply export listen node"
+    " keys stats verify bench units tenant search event-type apply export listen"
     " import database-url replay environment uninstall incident mail setup source hold compression"
 )
 
@@ -64,14 +64,13 @@ def test_help_of_subscription_add_begins_with_the_common_options_and_an_example(
         "event-type": "add edit remove",
         "source": "add edit remove",
         "token": "add remove",
-        "node": "add remove",
     }.items(),
 )
 def test_every_noun_takes_the_same_verbs(noun, verbs):
     for verb in verbs.split():
         assert CliRunner().invoke(cli, [noun, verb, "--help"]).exit_code == 0
     listed = {name.partition(" ")[2] for name, _ in commands() if name.startswith(f"{noun} ")}
-    assert not listed & {"create", "update", "delete", "revoke", "join", "leave"}
+    assert not listed & {"create", "update", "delete", "revoke"}
 
 
 @pytest.mark.parametrize("name", [name for name, _ in commands()])
@@ -156,10 +155,10 @@ def test_a_terminal_that_lacks_a_character_shows_its_escape(
     assert json.loads(run("latin-1", "--json"))["data"][0]["name"] == name
 
 
-def test_released_spellings_act_on_what_the_new_ones_added(fencepost):
+def test_edit_and_remove_act_on_what_add_has_added(fencepost):
     fencepost.run("event-type", "add", "a.b", "--description", "Paid")
-    changed = fencepost.json("event-type", "update", "a.b", "--group", "Bills")
+    changed = fencepost.json("event-type", "edit", "a.b", "--group", "Bills")
     assert (changed["description"], changed["group"]) == ("Paid", "Bills")
     assert fencepost.run("event-type", "add", "a.b", status=1).stderr.count("\n") == 1
     fencepost.run("token", "add", "ci", "--role", "viewer")
-    assert fencepost.run("token", "revoke", "ci").stdout == "Revoked 1 token of ci.\n"
+    assert fencepost.run("token", "remove", "ci").stdout == "Revoked 1 token of ci.\n"

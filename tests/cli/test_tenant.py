@@ -21,13 +21,11 @@ def test_duplicates_and_lists_are_per_tenant(fencepost):
 
 
 def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
-    fencepost.run(
-        "tenant", "create", "acme", "--max-in-flight", "3", "--rate-limit-per-second", "0.5"
-    )
-    updated = fencepost.json("tenant", "update", "acme", "--max-in-flight", "none")
+    fencepost.run("tenant", "add", "acme", "--max-in-flight", "3", "--rate-limit-per-second", "0.5")
+    updated = fencepost.json("tenant", "edit", "acme", "--max-in-flight", "none")
     assert (updated["max_in_flight"], updated["rate_limit_per_second"]) == (None, 0.5)
     for bad in ("0", "1.5", "nan", "many"):
-        fencepost.run("tenant", "update", "acme", "--max-in-flight", bad, status=2)
+        fencepost.run("tenant", "edit", "acme", "--max-in-flight", bad, status=2)
     fencepost.run(*ADD, "--tenant", "acme")
     fencepost.run("tenant", "pause", "acme")
     assert "paused" in fencepost.run("tenant", "list").stdout
@@ -41,7 +39,7 @@ def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
     fencepost.run("tenant", "remove", "acme", "--yes")
     assert fencepost.json("tenant", "list")["data"] == []
     assert fencepost.json("tenant", "list", "--removed")["data"][0]["state"] == "removed"
-    created = fencepost.json("tenant", "create", "acme")
+    created = fencepost.json("tenant", "add", "acme")
     assert (created["state"], created["rate_limit_per_second"]) == ("active", None)
 
 
@@ -55,7 +53,7 @@ def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant, t
     for result in (
         published,
         fencepost.run("apply", "-f", str(file), "--dry-run"),
-        fencepost.run("tenant", "create", tenant),
+        fencepost.run("tenant", "add", tenant),
         fencepost.run(*ADD, "--tenant", tenant),
         fencepost.run("subscription", "show", "shop", "--tenant", tenant),
         fencepost.run("subscription", "list"),

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 from psycopg import Connection
@@ -95,9 +95,7 @@ def check_listen_notify(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         )
 
 
-def check_primary_and_standbys(
-    conn: Connection[Any], our_slots: Collection[str] = ()
-) -> Iterator[DoctorFinding]:
+def check_primary_and_standbys(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that the server is a primary, and that no absent standby blocks commits or pins WAL."""
     replication = checks.read_standby_status(conn)
     if replication.is_standby:
@@ -119,8 +117,6 @@ def check_primary_and_standbys(
             "start it, or set synchronous_standby_names to '' and reload",
         )
     for slot in checks.list_stalled_slots(conn):
-        if slot.name in our_slots:  # check_fleet reports the slots of the fleet's nodes
-            continue
         yield warning(
             "replication",
             f"the slot {slot.name} keeps {slot.bytes // MEGABYTE:,} MB of WAL but is inactive:"

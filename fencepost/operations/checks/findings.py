@@ -16,13 +16,12 @@ MEGABYTE: Final = 1024**2
 
 @dataclass(frozen=True, slots=True)
 class DoctorFinding:
-    """The result of a check. ``node`` is set only in a fleet."""
+    """The result of a check."""
 
     level: Literal["ok", "warning", "problem"]
     subject: str
     message: str
     fix: str | None = None
-    node: str | None = None
 
 
 ok: Final = partial(DoctorFinding, "ok")

@@ -1,24 +1,19 @@
-"""Runs all checks in order, on one database or on each node of a fleet."""
+"""Runs all checks in order."""
 
-from collections.abc import Collection, Iterator
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Iterator
 from typing import Any
 
-import psycopg
 from psycopg import Connection
 
 from fencepost.errors import SettingsError
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.checks import database, schema, sending, workers
 from fencepost.operations.checks.findings import DoctorFinding, errors_as_findings, problem, warning
-from fencepost.operations.checks.fleet import check_fleet, check_node_triggers_and_owner
 from fencepost.operations.checks.keys import check_encryption_keys
 from fencepost.operations.checks.rights import check_owners_and_grants
 from fencepost.operations.checks.settings import (
     KEY_SETTING_NAMES,
     check_an_admin_has_password,
-    check_compression_chosen,
     check_environment_name,
     check_openid_provider,
     check_publish_limits_match,
@@ -26,25 +21,13 @@ from fencepost.operations.checks.settings import (
     check_secret_file_modes,
 )
 from fencepost.operations.checks.sources import check_sources
-from fencepost.operations.connections import (
-    open_cli_connection,
-    settings_for_node,
-)
-from fencepost.operations.fleet.nodes import open_fleet_connections
+from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings, host
 from fencepost.settings.secrets import has_embedded_database
-from fencepost.store.fleet import Fleet, Node, read_fleet
-from fencepost.store.fleet.membership import replication_slot_name
-from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import environment
 from fencepost.store.installation.setup import list_installations
-from fencepost.store.schema import (
-    check_schema_compatible,
-    current_revision,
-    describe_failed_restore,
-    head_revision,
-)
+from fencepost.store.schema import check_schema_compatible, describe_failed_restore
 
 
 def run_all_checks() -> Iterator[DoctorFinding]:
@@ -64,67 +47,22 @@ def run_all_checks() -> Iterator[DoctorFinding]:
             yield problem("database", f"there is none in {settings.home} yet", fix)
             return
         yield from check_secret_file_modes(settings.home)
-    yield from errors_as_findings(_check_all_databases(settings))
+    yield from errors_as_findings(_connect_and_check(settings))
 
 
-def _check_all_databases(settings: Settings) -> Iterator[DoctorFinding]:
+def _connect_and_check(settings: Settings) -> Iterator[DoctorFinding]:
     with (
         ensure_database_running(settings) as resolved,
         open_cli_connection(resolved, "dashboard") as conn,
     ):
-        fleet = Fleet()
-        # Ignore an outdated schema or missing privileges here: _check_single_database reports both.
-        with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
-            fleet = read_fleet(conn)
-        if not fleet:
-            yield from _check_single_database(conn, resolved)
-            return
-        with open_fleet_connections(conn, resolved, "dashboard") as connections:
-            for node in fleet:
-                findings = errors_as_findings(
-                    _run_fleet_node_checks(connections, node, settings_for_node(resolved, node))
-                )
-                yield from (replace(finding, node=node.name) for finding in findings)
-            yield from errors_as_findings(check_fleet(connections, resolved))
+        yield from _check_database(conn, resolved)
 
 
-def _run_fleet_node_checks(
-    connections: NodeConnections, node: Node, settings: Settings
-) -> Iterator[DoctorFinding]:
-    if node.name in connections.away:
-        fix = f"start it, and check that this login may connect to {node.address}"
-        yield problem("database", f"it is away: {connections.away[node.name]}", fix)
-        return
-    conn = connections.conns[node.name]
-    # Suggest --all-nodes, because nodes must be migrated in order, the owner last.
-    if (current := current_revision(conn) or "") < head_revision():
-        message = f"it is at {current}, and this version needs {head_revision()}"
-        yield problem("schema", message, "fencepost migrate --all-nodes")
-        return
-    if not node.is_here:
-        settings = replace(settings, replica_url=None)
-    yield from _check_single_database(
-        conn,
-        settings,
-        our_slots=[replication_slot_name(each) for each in connections.fleet],
-        with_configuration=node.is_here,
-        owner=connections.conns.get(connections.fleet.owner.name),
-    )
-    yield from check_node_triggers_and_owner(conn, node, connections.fleet)
-
-
-def _check_single_database(
-    conn: Connection[Any],
-    settings: Settings,
-    *,
-    our_slots: Collection[str] = (),
-    with_configuration: bool = True,
-    owner: Connection[Any] | None = None,
-) -> Iterator[DoctorFinding]:
+def _check_database(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     yield from database.check_database_tls(conn, settings)
     yield from database.check_postgres_server(conn, settings)
     yield from database.check_listen_notify(conn)
-    yield from database.check_primary_and_standbys(conn, our_slots)
+    yield from database.check_primary_and_standbys(conn)
     yield from database.check_replica_for_exports(settings)
     if damage := describe_failed_restore(conn, settings.schema):
         yield problem("schema", *damage)
@@ -156,12 +94,10 @@ def _check_single_database(
     yield from sending.check_outbound_connectivity(status)
     yield from sending.check_retry_statuses(conn, settings)
     yield from sending.check_unsent_mail(conn)
-    yield from sending.check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
-    if with_configuration:  # the configuration is the same on every node, so check it once
-        yield from check_compression_chosen(conn)
-        yield from sending.check_tenant_urls_allowed(conn, settings)
-        yield from sending.check_client_cert_expiry(conn)
-        yield from sending.check_token_expiry(status)
-        yield from sending.check_mail_tried_recently(owner or conn, settings)
-        yield from check_an_admin_has_password(conn, settings)
+    yield from sending.check_delivery_health(conn)
+    yield from sending.check_tenant_urls_allowed(conn, settings)
+    yield from sending.check_client_cert_expiry(conn)
+    yield from sending.check_token_expiry(status)
+    yield from sending.check_mail_tried_recently(conn, settings)
+    yield from check_an_admin_has_password(conn, settings)
     yield from schema.check_schema_encoding_bloat(conn)

@@ -90,14 +90,10 @@ def _check_receivers_answer(
         yield ok("egress", "receivers answer")
 
 
-def check_delivery_health(
-    conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
-) -> Iterator[DoctorFinding]:
+def check_delivery_health(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report why deliveries fail or wait. Causes that are not our fault are only warnings."""
     survey = diagnoses.survey_subscription_health(conn, maximum=None)
     totals = diagnoses.count_total_and_paused(conn)
-    if owner is not None and owner is not conn:
-        survey = diagnoses.refresh_survey_from_owner(owner, survey)
     for reason, affected in survey.problems_by_reason().items():
         _, first = affected[0]
         names = ", ".join(
@@ -114,8 +110,7 @@ def check_delivery_health(
         is_egress = all(each.whose in {Whose.OURS, Whose.SUSPECT} for each, _ in affected)
         advice = "see egress" if is_egress and not reason.is_ours else reason.advice_for_operator
         yield report("subscriptions", message, advice)
-    if with_pauses:
-        yield from _check_stops(totals)
+    yield from _check_stops(totals)
     if not survey.found:
         yield ok("subscriptions", "none is failing or late")
 

@@ -13,7 +13,7 @@ from fencepost.operations.checks.findings import DoctorFinding, ok, problem, war
 from fencepost.settings import Settings
 from fencepost.store.access import identities
 from fencepost.store.installation import environment
-from fencepost.store.publishing import compression, publish
+from fencepost.store.publishing import publish
 from fencepost.text import quote_for_shell
 
 KEY_SETTING_NAMES: Final = ("keys", "endpoint_keys", "secret_key")
@@ -85,16 +85,6 @@ def check_publish_limits_match(
                 f" {getattr(settings, name):d}; producers use the database's value",
                 "run: fencepost migrate, with the intended settings",
             )
-
-
-def check_compression_chosen(conn: Connection[Any]) -> Iterator[DoctorFinding]:
-    """Suggest compression to an upgraded installation, until somebody turns it on or off."""
-    if compression.read_choice(conn) is None:
-        yield warning(
-            "compression",
-            "payloads are stored uncompressed, which takes more disk and WAL",
-            "run: fencepost compression on (or off, to decline)",
-        )
 
 
 def check_environment_name(

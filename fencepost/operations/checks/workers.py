@@ -7,13 +7,11 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost import __version__
-from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.health.diagnosis import is_wait_too_long
 from fencepost.operations.checks.database import MAX_HOST_DB_SKEW_SECONDS
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings, host
 from fencepost.store import connection_budget
-from fencepost.store.health import diagnoses
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history import retention
 from fencepost.store.sending.workers import find_settings_mismatches
@@ -54,11 +52,7 @@ def check_workers_and_queue(status: DatabaseStatus) -> Iterator[DoctorFinding]:
             )
     if is_wait_too_long(age := status.oldest_event_age):
         message = f"an event has waited {format_duration(age * 1000)} for its fan-out"
-        if diagnoses.has_embargo(status.conn):
-            fix = REASON_BY_CODE["node_behind"].advice
-        else:
-            fix = "start a worker, or check the log of the running one"
-        yield problem("outbox", message, fix)
+        yield problem("outbox", message, "start a worker, or check the log of the running one")
     else:
         yield ok("outbox", "no event is stuck")
     if is_wait_too_long(age := status.expired_lease_age):

@@ -405,9 +405,7 @@ class Plan:
                 self._add_change(
                     PlannedChange("remove", "subscription", sub.name, sub.tenant, details, 1, run)
                 )
-            elif prune and is_covered:
-                self.warnings += self._imported.warn_if_spared(sub)
-            elif self._added_names and sub.tenant in owners:
+            elif not (prune and is_covered) and self._added_names and sub.tenant in owners:
                 unlisted.append(sub)
         self._record_likely_renames(unlisted)
 

@@ -42,8 +42,7 @@ def export_sections(
             sections["tenants"].append({"id": id_, **fields})
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
-    # Write the section `sources` only if there are sources, because older versions reject it.
-    del sections["sources"]
+    del sections["sources"]  # few installations have any, so an empty section is left out
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_export_source(ctx, source, recipient) for source in stored]
     type_defaults = asdict(EventType(""))

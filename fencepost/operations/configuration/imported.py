@@ -7,7 +7,6 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlsplit
 
 from fencepost.errors import FencepostError
 from fencepost.models import Subscription
@@ -18,7 +17,7 @@ from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.subscriptions.options import MAX_TEXT_OPTION_LENGTH
 from fencepost.text import check_single_line_text
 
-_IMPORTED_NAME: Final = re.compile(r"(?P<stem>(?P<label>.*) (?P<digest>[0-9a-f]{6}))( \(\d+\))?")
+_IMPORTED_NAME: Final = re.compile(r"(?P<stem>.* (?P<digest>[0-9a-f]{6}))( \(\d+\))?")
 
 
 def url_digest(url: str) -> str:
@@ -187,13 +186,7 @@ class ImportedSubscriptions:
         if not self._file.is_import:
             return True
         is_left_out = self._stored[sub.id] in self._pairs.partners
-        return not is_left_out and self._was_imported(sub)
-
-    def warn_if_spared(self, sub: Subscription) -> list[str]:
-        """Name a subscription that is not pruned, although 0.5.0 may have imported it."""
-        if self._stored[sub.id] in self._pairs.partners or not _IMPORTED_NAME.fullmatch(sub.name):
-            return []
-        return [f"{sub.name!r} stays, since it may not be imported. If it is, remove it: {sub.id}"]
+        return not is_left_out and sub.id in self._ids
 
     def warn_of_changed_tenants(self) -> Iterator[str]:
         """Name the subscriptions whose id and URL the file has under another tenant."""
@@ -217,8 +210,8 @@ class ImportedSubscriptions:
             return []
         if url != self._stored[old.id].settings.url:
             return ["the URL changes; if this is another table's endpoint, give it its own id"]
-        if old.id not in self._ids and not _IMPORTED_NAME.fullmatch(old.name):
-            return ["it has this row's URL and secret, so the row replaces its settings"]
+        if old.id not in self._ids:
+            return ["it has this row's URL and was not imported, so the row replaces its settings"]
         return []
 
     def ids_to_save(self, entry: SectionEntry, old: Subscription | None) -> list[str] | None:
@@ -226,11 +219,8 @@ class ImportedSubscriptions:
         ids: list[str] | None = entry.fields.get("import_ids")
         if old is None or ids is None:
             return ids
-        is_known = ids == self._ids.get(old.id) if ids else self._was_imported(old)
+        is_known = ids == self._ids.get(old.id) if ids else old.id in self._ids
         return None if is_known else ids
-
-    def _was_imported(self, sub: Subscription) -> bool:
-        return sub.id in self._ids or _is_named_after_url(self._stored[sub.id])
 
     def _names_that_decide(
         self, listed: Mapping[SectionEntry, _Endpoint]
@@ -298,16 +288,6 @@ def _ids_with_all_but_types(endpoint: _Endpoint) -> list[Hashable]:
 def _url_and_secret(endpoint: _Endpoint) -> list[Hashable]:
     settings = endpoint.settings
     return [(settings.url, settings.secret)] if settings.secret else []
-
-
-def _is_named_after_url(endpoint: _Endpoint) -> bool:
-    """Return whether an import named it. That is the only mark of what 0.5.0 imported."""
-    match = _IMPORTED_NAME.fullmatch(endpoint.name)
-    if match is None:
-        return False
-    # The digest is of the URL as typed, which may differ from the stored, normal form.
-    url = endpoint.settings.url or ""
-    return match["digest"] == url_digest(url) or match["label"].lower() == urlsplit(url).hostname
 
 
 def _listed_endpoint(fields: Mapping[str, Any], default_method: str) -> _Endpoint:
