@@ -3,11 +3,11 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from flask import g, url_for
-from werkzeug.utils import cached_property  # functools' version locks all instances in Python 3.11
 
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
@@ -156,7 +156,6 @@ class PeriodCharts:
     def __init__(self, period: StatisticsPageParams) -> None:
         self._period = period
         self.comparison = ComparisonPeriod(period)
-        self._query_batch = ops.statistics.QueryBatch(ctx, period.effective_tenant)
 
     @classmethod
     def around_incident(cls, incident: Incident) -> PeriodCharts:
@@ -180,13 +179,13 @@ class PeriodCharts:
     def metrics_time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
-        read_totals = self._query_batch.add_query(
-            read_counters_and_histograms, period.window, period.sub, tenant=period.effective_tenant
-        )
         series = self._read_time_series(
             period.window, period.step, period.step_aligned_window.since
         )
-        return replace(series, whole=read_totals())
+        totals = read_counters_and_histograms(
+            ctx.conn, period.window, period.sub, tenant=period.effective_tenant
+        )
+        return replace(series, whole=totals)
 
     @cached_property
     def attempt_outcome_chart(self) -> BarChart:
@@ -222,9 +221,7 @@ class PeriodCharts:
     @cached_property
     def backlog_trend(self) -> BacklogTrend:
         """The current backlog and its trend, whichever period the charts show."""
-        return self._query_batch.add_query(
-            read_backlog_trend, self._period.sub, tenant=self._period.effective_tenant
-        )()
+        return read_backlog_trend(ctx.conn, self._period.sub, tenant=self._period.effective_tenant)
 
     @cached_property
     def backlog_chart(self) -> LineChart:
@@ -328,9 +325,9 @@ class PeriodCharts:
         if not period.vs:
             return None
         window = self.comparison.window
-        return self._query_batch.add_query(
-            read_counters_and_histograms, window, period.sub, tenant=period.effective_tenant
-        )()
+        return read_counters_and_histograms(
+            ctx.conn, window, period.sub, tenant=period.effective_tenant
+        )
 
     @cached_property
     def delivery_urls_by_outcome(self) -> Mapping[str, Sequence[str]]:
@@ -410,26 +407,28 @@ class PeriodCharts:
         self, window: TimeWindow, step: timedelta, begins_at: datetime
     ) -> TimeSeries:
         period = self._period
-        return self._query_batch.add_query(
-            read_metrics_time_series,
+        return read_metrics_time_series(
+            ctx.conn,
             window,
             step,
             period.sub,
             begins_at=begins_at,
             of=(*DURATION_KINDS_IN_SEGMENT[period.seg], DurationKind.PARKED),
             tenant=period.effective_tenant,
-        )()
+        )
 
     def _backlog_size_per_step(self, series: TimeSeries, until: datetime) -> list[int]:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
         size = self.backlog_trend.size
         if (end := round_up_to_period(until, rollup_bucket_size_at(until))) < g.now:
-            size -= self._query_batch.add_query(
-                read_counters_and_histograms, TimeWindow(end, g.now), period.sub,
+            size -= read_counters_and_histograms(
+                ctx.conn,
+                TimeWindow(end, g.now),
+                period.sub,
                 of=(DurationKind.PARKED,),
                 tenant=period.effective_tenant,
-            )().backlog_growth  # fmt: skip
+            ).backlog_growth
         changes = [each.backlog_growth for _, each in series.steps]
         return past_backlog_sizes(size, changes, is_capped=self.backlog_trend.is_size_capped)
 

@@ -8,7 +8,6 @@ from uuid import UUID
 
 from flask import g
 
-from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.stats.figures import HALF_HOUR, DeliveryMetrics, TimeWindow, round_down_to_period
 from fencepost.store.statistics.figures import read_series_by_subscription
@@ -42,9 +41,7 @@ def read_success_charts(ids: Sequence[UUID]) -> Mapping[UUID, EndpointSuccessCha
     """Read the last day's bars for the given endpoints, which must be the caller's."""
     until = round_down_to_period(g.now, HALF_HOUR) + HALF_HOUR
     day = TimeWindow(until - BARS_PER_DAY * HALF_HOUR, until)
-    sums = ops.statistics.query_nodes_and_merge(
-        ctx, read_series_by_subscription, day, HALF_HOUR, ids, tenant=g.actor.tenant
-    )
+    sums = read_series_by_subscription(ctx.conn, day, HALF_HOUR, ids, tenant=g.actor.tenant)
 
     def build_bar(place: int, figures: DeliveryMetrics) -> HalfHourAttemptsBar:
         return HalfHourAttemptsBar(

@@ -39,7 +39,7 @@ _KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "type", "state", "from", "to"
 
 def find_bulk_action[BulkActionT: BulkAction](kind: type[BulkActionT], id_: str) -> BulkActionT:
     """Return the bulk action with the id from the URL, or raise NotFoundError."""
-    return ops.bulk.get_merged_action(ctx, kind, parse_path_id(id_, kind.thing))
+    return ops.bulk.get_action(ctx, kind, parse_path_id(id_, kind.thing))
 
 
 def describe_covered_deliveries(action: BulkAction, *, has_kinds: bool = False) -> str:

@@ -16,7 +16,6 @@ from werkzeug.exceptions import HTTPException, SecurityError
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import cookies, disclosure
 from fencepost.dashboard.db.database import (
-    OwnerUnreachableError,
     StatementTimeoutError,
     explain_missing_migration,
     translate_db_error,
@@ -36,7 +35,6 @@ from fencepost.errors import (
     ForbiddenError,
     InvalidInputError,
     KeyUnavailableError,
-    NodeUnreachableError,
     NotFoundError,
     OverloadedError,
     RateLimitedError,
@@ -67,7 +65,6 @@ _PORTAL_MESSAGES_BY_STATUS: Final = {
     503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
 }
 """Generic messages for the portal, because an error's own message may reveal internal details."""
-_NODE_UNREACHABLE_MESSAGE: Final = "Some data cannot be reached right now. Try again shortly."
 _STATUS_BY_ERROR: Final[tuple[tuple[type[FencepostError], int], ...]] = (
     (ForbiddenError, 403),
     (NotFoundError, 404),
@@ -95,9 +92,7 @@ def http_status_for_error(error: FencepostError) -> int:
     return next((status for kind, status in _STATUS_BY_ERROR if isinstance(error, kind)), 500)
 
 
-def error_page_response(
-    status: int, message: str, *, field: str | None = None, for_customers: str | None = None
-) -> Response:
+def error_page_response(status: int, message: str, *, field: str | None = None) -> Response:
     """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
     if status == 401:  # noqa: PLR2004
         if is_portal_request() and not is_htmx_fragment_request():
@@ -106,9 +101,7 @@ def error_page_response(
             return _redirect_to_login()
         return _unauthorized_response()
     if is_portal_request():
-        message = (
-            for_customers or _PORTAL_MESSAGES_BY_STATUS.get(status) or reword_for_portal(message)
-        )
+        message = _PORTAL_MESSAGES_BY_STATUS.get(status) or reword_for_portal(message)
     if is_htmx_fragment_request():
         response = make_response(escape_multiline_text(message), status, _PLAIN_TEXT_HEADERS)
     else:
@@ -195,12 +188,6 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
     if status == 500:  # noqa: PLR2004
         return _handle_unexpected_error(error)
     message = disclosure.disclosable_error_message(error)
-    if isinstance(error, NodeUnreachableError):
-        is_owner_away = isinstance(error, OwnerUnreachableError)
-        customer_message = (
-            OwnerUnreachableError.FOR_CUSTOMERS if is_owner_away else _NODE_UNREACHABLE_MESSAGE
-        )
-        return error_page_response(status, message, for_customers=customer_message)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, StatementTimeoutError):
         db.session().invalidate()  # discard the connection: SQLAlchemy may not know it is dead
         g.pop("actor", None)

@@ -25,7 +25,6 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition
 from fencepost.deliveries.states import UNDER_LEASE
 from fencepost.models import Delivery, EventRoutingStatus
-from fencepost.store.each_node import earliest_time
 from fencepost.store.history.event_log import LoggedEvent
 from fencepost.store.history.events import RefsAndIdempotencyKey
 
@@ -105,7 +104,8 @@ def _read_page_of_lines(
     log: LogFilter, limit: int, after: KeysetPosition | None, until: datetime | None
 ) -> _LogPage:
     scope = log.with_tab.with_absolute_times(g.now)
-    scope = replace(scope, until=earliest_time([cast("datetime | None", scope.until), until]))
+    if until:
+        scope = replace(scope, until=min(cast("datetime", scope.until or until), until))
     if can_list_events(scope) and not scope.as_sent and (log.passed_by or not scope.sub):
         events = replace(filter_events(scope), has_no_delivery=False, passed_by=log.passed_by)
         page = ops.event_log.list_event_page(ctx, events, limit=limit, after=after)
@@ -178,7 +178,7 @@ def _line_without_delivery(logged: LoggedEvent) -> EventLogRow:
 def _log_rows_by_delivery_id(
     deliveries: Sequence[Delivery], *, is_by_entry: bool = False
 ) -> dict[UUID, EventLogRow]:
-    rows = DeliveryListRows(deliveries, ctx.nodes_to_query(g.actor.tenant)) if deliveries else ()
+    rows = DeliveryListRows(deliveries) if deliveries else ()
     lines = {}
     for delivery, label, _, outcome, _ in rows:
         at = cast("datetime", delivery.dead_at) if is_by_entry else delivery.created_at

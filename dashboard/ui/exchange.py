@@ -173,7 +173,7 @@ def _read_fields_changed_since(subscription: Subscription, since: datetime) -> s
     edits = AuditLogFilter(
         action="subscription.update", target=str(subscription.id), outcome="done", since=since
     )
-    return {name for each in list_audit_entries(ctx, edits).rows for name in each.row.params or ()}
+    return {name for each in list_audit_entries(ctx, edits).rows for name in each.params or ()}
 
 
 def response_decoding_hints(response: StoredResponse) -> BodyDecodingHints:

@@ -6,11 +6,10 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from flask import Response, g, stream_with_context
+from flask import Response, stream_with_context
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import (
     StatementTimeoutError,
     current_request_connection,
@@ -50,11 +49,6 @@ def export_deliveries_as_csv(scope: DeliveryFilter, *, name: str) -> Response:
             name += f"-of-{total}"
     # Read the first batch before streaming starts, so that a failure still gets an error page.
     first_batch = _read_export_batch(scope, None)
-    if away := fleet.sorted_omitted_node_names():
-        if g.actor.tenant:
-            name += "-incomplete"
-        else:
-            name += f"-without-node-{'-and-'.join(away)}"
     return csv_download_response(
         stream_with_context(_stream_csv_chunks(scope, first_batch)), name=name
     )
@@ -87,17 +81,11 @@ def escape_csv_cell(value: object) -> str:
 
 def _count_matches_exactly(scope: DeliveryFilter) -> int | None:
     """Return the exact count, or None if counting takes too long."""
-
-    def count_on_node() -> int:
+    try:
         with request_transaction(
             timeout=_EXPORT_COUNT_TIMEOUT, conn=process_services().replica.connection()
         ) as conn:
             return deliveries.count_deliveries_up_to_cap(conn, scope, _UNREACHABLE_COUNT_CAP)
-
-    try:
-        return sum(
-            fleet.run_on_each_node(count_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope))
-        )
     except StatementTimeoutError:
         return None
 
@@ -118,14 +106,10 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
     db.session.remove()
     yield format_csv_lines([(*_CSV_COLUMNS[columns], "references")])
     rows_left = MAX_EXPORT_ROWS
-    away = fleet.sorted_omitted_node_names()
     while True:
         names = subscription_names_by_id({row.subscription_id for row in page.rows})
-        references = ops.deliveries.read_event_references(ctx, scope, page.rows)
-        receipts = ops.deliveries.read_times_of_receipt(ctx, scope, page.rows)
-        # Abort if a node went down during the export: the file name does not say rows are missing.
-        if fleet.sorted_omitted_node_names() != away:
-            raise ctx.node_unreachable_error(*fleet.sorted_omitted_node_names())
+        references = ops.deliveries.read_event_references(ctx, page.rows)
+        receipts = ops.deliveries.read_times_of_receipt(ctx, page.rows)
         db.session.remove()  # release the connection while the client downloads
         yield format_csv_lines(
             [

@@ -21,7 +21,6 @@ from itsdangerous import want_bytes
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.access.cookies import read_session_cookie
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
@@ -88,7 +87,7 @@ def render_block_or_304(
     ``version`` need not cover the reader's login, rights or preferences.
     """
     build = current_app.extensions["fencepost_assets"].build
-    etag_inputs = (build, _describe_audience(), fleet.sorted_omitted_node_names(), version)
+    etag_inputs = (build, _describe_audience(), version)
     tag = hashlib.sha256(repr(etag_inputs).encode()).hexdigest()[:_ETAG_LENGTH]
     if not g.get("is_shared"):
         tag = _bind_etag_to_login(tag)
@@ -114,8 +113,7 @@ def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., 
             g.now = read_database_time(current_request_connection())
             g.is_shared = True
             try:
-                conventions = process_services().settings.conventions
-                return fleet.add_node_warning_headers(conventions, view(**values))
+                return view(**values)
             finally:
                 g.is_shared = False
 

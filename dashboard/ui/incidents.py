@@ -224,10 +224,10 @@ def link_what_is_apart(report: IncidentReport) -> list[tuple[str, str]]:
 
 def _place_filter_with_apart(report: IncidentReport, place: Place) -> DeliveryFilter:
     account = report.account.with_apart
-    # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
+    # What an endpoint lacks may be from before or after its incident.
     if place in {Place.WAITING, Place.PAUSED, Place.DEAD} and account.count_in(place):
         return DeliveryFilter(sub=(report.subscription.id,), account=place)
-    # The portal reads only the incident's node, and cannot filter by ``discarded``.
+    # The portal cannot filter by ``discarded``.
     if place is Place.ERASED and account.erased == account.to_close and not is_portal_request():
         return DeliveryFilter(sub=(report.subscription.id,), account=place, discarded=False)
     return DeliveryFilter(incident=report.incident.id, account=place)

@@ -44,14 +44,14 @@ def read_lacking(dead: Replay) -> Lacking:
     tenants = tuple(dead.filter.get("tenant", ()))
     scope = DeliveryFilter(sub=subs, tenant=tenants if len(tenants) == 1 else ())
     tenant = next(iter(scope.tenant), g.actor.tenant)
-    reads = ops.statistics.QueryBatch(ctx)
     counts: Sequence[backlog.BacklogCounts | backlog.SubscriptionBacklog]
     if len(subs) > 1:
         cap, in_outbox = backlog.COUNT_CAP_PER_SUBSCRIPTION, 0
-        read = reads.add_query(backlog.read_subscription_backlogs, subs, tenant=g.actor.tenant)
-        counts = list(read().values())
+        counts = list(
+            backlog.read_subscription_backlogs(ctx.conn, subs, tenant=g.actor.tenant).values()
+        )
     else:
-        whole = reads.add_query(backlog.read_backlog, next(iter(subs), None), tenant=tenant)()
+        whole = backlog.read_backlog(ctx.conn, next(iter(subs), None), tenant=tenant)
         cap, in_outbox, counts = MAX_ROWS_COUNTED, whole.in_outbox, [whole]
     sizes = Counter[str]()
     for each in counts:

@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Final, cast
@@ -22,7 +22,6 @@ from flask import (
     send_file,
     url_for,
 )
-from werkzeug.utils import cached_property  # functools' version locks all instances in Python 3.11
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
@@ -30,8 +29,6 @@ from fencepost import operations as ops
 from fencepost.dashboard.access.cookies import portal_return_url
 from fencepost.dashboard.auth import Actor, Role, also_in_portal, portal_only, requires_no_login
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import (
     cookie_name_prefix,
     event_type_display_name,
@@ -48,6 +45,7 @@ from fencepost.dashboard.ui import (
     filters,
     first_steps,
     incidents,
+    log_filter,
     markdown,
     names,
     option_facts,
@@ -58,7 +56,7 @@ from fencepost.dashboard.ui import (
 )
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import Hold
-from fencepost.errors import InvalidInputError, NodeUnreachableError
+from fencepost.errors import InvalidInputError
 from fencepost.local import practice
 from fencepost.models import Replay
 from fencepost.resources import resource_path
@@ -106,7 +104,7 @@ class NavigationBarData:
     @cached_property
     def dead_letter_count(self) -> int:
         """The number of dead letters that its link opens, counted up to a limit."""
-        with suppress(NodeUnreachableError, InvalidInputError):
+        with suppress(InvalidInputError):
             chosen = DeliveryFilter.from_json(scope.read_scope())
             return ops.dead_letters.count_matching_deliveries(
                 ctx, filters.narrow_to_dead_letters(chosen)
@@ -116,27 +114,19 @@ class NavigationBarData:
     @cached_property
     def open_incident_count(self) -> int:
         """The number of open incidents, counted up to a limit."""
-        with suppress(NodeUnreachableError):
-            return ops.incidents.count_open_incidents(ctx)
-        return 0
+        return ops.incidents.count_open_incidents(ctx)
 
     @cached_property
     def database_environment_mismatch(self) -> AcceptedEnvironments | None:
         """The environments that the database accepts, if a mismatch with ours stops the workers."""
         name = process_services().settings.environment
-        with suppress(NodeUnreachableError):
-            per_node = ctx.run_on_each_node(
-                lambda conn: environment.read_accepted_environments(conn, name)
-            )
-            return next((each for each in per_node if each and each.mismatch_message), None)
-        return None
+        accepted = environment.read_accepted_environments(ctx.conn, name)
+        return accepted if accepted and accepted.mismatch_message else None
 
     @cached_property
     def holds(self) -> Sequence[Hold]:
         """The standing holds."""
-        with suppress(NodeUnreachableError):
-            return ops.holds.list_standing_holds(ctx)
-        return ()
+        return ops.holds.list_standing_holds(ctx)
 
     @cached_property
     def has_selectable_tenants(self) -> bool:
@@ -145,17 +135,13 @@ class NavigationBarData:
 
     @cached_property
     def has_sources(self) -> bool:
-        """Whether there is a source. In a fleet, only the owner has them."""
-        with suppress(NodeUnreachableError):
-            return any(ctx.run_on_each_node(list_sources))
-        return False
+        """Whether there is a source."""
+        return bool(list_sources(ctx.conn))
 
     @cached_property
     def running_replays(self) -> Sequence[Replay]:
         """The bulk replays that are running or were paused automatically."""
-        with suppress(NodeUnreachableError):
-            return ops.bulk.list_running_actions(ctx, Replay, _MAX_RUNNING_REPLAYS_SHOWN)
-        return ()
+        return ops.bulk.list_running_actions(ctx, Replay, _MAX_RUNNING_REPLAYS_SHOWN)
 
 
 def init_app(app: Flask) -> None:
@@ -178,8 +164,7 @@ def init_app(app: Flask) -> None:
         site_root=portal_or_dashboard_path,
         word=portal_or_dashboard_noun,
         logo=_logo_url,
-        all_nodes=current_fleet,
-        nodes_unreachable=fleet.unreachable_node_names,
+        delivery_list_endpoint=log_filter.delivery_list_endpoint,
         has_scope=scope.has_scope,
         keeps_scope=scope.keeps_scope,
         read_scope=scope.read_scope,
@@ -259,8 +244,6 @@ def _shared_template_context() -> dict[str, Any]:
         "cookie_prefix": cookie_name_prefix(),
         "is_partitioned": login_cookie_attributes()["partitioned"],
         "nav": NavigationBarData(),
-        # The nodes that the view could not reach, noted before the navigation bar queries any.
-        "nodes_missed": fleet.sorted_omitted_node_names(),
         "now": g.get("now"),
         "section": f"{nav_sections.get(name, name)}.index",  # the navigation link to highlight
         "prefs": current_preferences(),

@@ -1,9 +1,8 @@
 """Delivery lists: pagination and match counts."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
@@ -13,7 +12,6 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import (
     current_request_connection,
 )
@@ -45,7 +43,7 @@ from fencepost.ids import uuid7_timestamp
 from fencepost.models import MAX_ROWS_COUNTED, Delivery
 from fencepost.stats.counted import FoundDeliveries
 from fencepost.stats.figures import TimeWindow
-from fencepost.store.history.deliveries import count_within_scan_limit, merge_capped_counts
+from fencepost.store.history.deliveries import count_within_scan_limit
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
@@ -54,8 +52,6 @@ from fencepost.store.statistics.figures import (
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW_ROWS_COUNTED: Final = 100
 LAST_PAGE_CURSOR: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
-# Up to 0.7.0 the plain list had one of these periods, which is in its cursors but not its address.
-_WINDOWS_OF_RELEASED_CURSORS: Final = [timedelta(hours=hours) for hours in (1, 24, 168, 720)]
 _ESTIMATE_SIGNIFICANT_DIGITS: Final = 3  # an estimated match count is rounded to this many digits
 
 
@@ -255,18 +251,11 @@ def fetch_or_look_up(
 
 
 def _read_place(fingerprint: str, after: str | None, before: str | None) -> dict[str, Any]:
-    def read(cursor: str | None, field: str) -> KeysetPosition | None:
-        decode = partial(process_services().cursor_codec().decode, cursor, field=field)
-        if fingerprint == DeliveryFilter().fingerprint():
-            for window in _WINDOWS_OF_RELEASED_CURSORS:
-                with suppress(InvalidInputError):
-                    return decode(scope=DeliveryFilter(since=window).fingerprint())
-        return decode(scope=fingerprint)
-
+    decode = partial(process_services().cursor_codec().decode, scope=fingerprint)
     is_from_end = before == LAST_PAGE_CURSOR
     return {
-        "after": read(after, field="after"),
-        "before": None if is_from_end else read(before, field="before"),
+        "after": decode(after, field="after"),
+        "before": None if is_from_end else decode(before, field="before"),
         "is_from_end": is_from_end,
     }
 
@@ -355,14 +344,8 @@ class FilterMatchCount:
 def count_matching_deliveries(
     scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
 ) -> FilterMatchCount:
-    """Count the deliveries of all nodes that match a filter. The count stops at ``cap + 1``."""
-    counts = fleet.run_on_each_node(
-        lambda: count_within_scan_limit(current_request_connection(), scope, cap),
-        ops.deliveries.nodes_for_list_filter(ctx, scope),
-    )
-    matches = merge_capped_counts(counts, cap)
-    if fleet.sorted_omitted_node_names():
-        return FilterMatchCount(matches.count, matches.count > cap)
+    """Count the deliveries that match a filter. The count stops at ``cap + 1``."""
+    matches = count_within_scan_limit(current_request_connection(), scope, cap)
     estimate = _estimate_match_count(scope) if matches.count > MAX_ROWS_COUNTED else None
     return FilterMatchCount(matches.count, matches.is_whole, estimate)
 
@@ -381,20 +364,12 @@ def _estimate_match_count(scope: DeliveryFilter) -> int | None:
     window = TimeWindow(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # now datetimes
     tenant = next(iter(scope.tenant), g.actor.tenant)
     subs: Sequence[UUID | None] = scope.sub or (None,)
-
-    def count_received_on_node() -> int:
-        conn = current_request_connection()
-        return sum(
-            read_counters_and_histograms(
-                conn, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
-            ).received
-            for sub in subs
-        )
-
+    conn = current_request_connection()
     count = sum(
-        fleet.run_on_each_node(
-            count_received_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope)
-        )
+        read_counters_and_histograms(
+            conn, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
+        ).received
+        for sub in subs
     )
     if count <= MAX_ROWS_COUNTED:
         return None

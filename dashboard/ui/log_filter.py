@@ -6,6 +6,7 @@ from uuid import UUID
 
 from flask import request, url_for
 
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui.filters import (
     FilterBarForm,
     active_filter_chips,
@@ -38,9 +39,7 @@ class LogFilter:
     @classmethod
     def from_request(cls) -> LogFilter:
         """Read the query string. Raises InvalidInputError."""
-        tab = read_enum_query_param(
-            "status" if "status" in request.args else "show", tuple(_FILTER_BY_TAB)
-        )
+        tab = read_enum_query_param("show", tuple(_FILTER_BY_TAB))
         passed_by = filters.parse_ids("passed_by", filter(None, request.args.getlist("passed_by")))
         return cls(read_delivery_filter(), tab, next(iter(passed_by), None))
 
@@ -56,6 +55,11 @@ class LogFilter:
         """Its query string."""
         tab = None if self.tab == "all" else self.tab
         return {"show": tab, "passed_by": self.passed_by, **self.scope.to_params()}
+
+
+def delivery_list_endpoint() -> str:
+    """Return the page that lists deliveries: the event log in the portal."""
+    return "events.index" if is_portal_request() else "deliveries.index"
 
 
 def log_url_of(scope: DeliveryFilter) -> str:

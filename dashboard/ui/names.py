@@ -3,7 +3,6 @@
 import base64
 import binascii
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, cast
 from uuid import UUID
@@ -11,11 +10,10 @@ from uuid import UUID
 from flask import g, request
 from sqlalchemy import Select, select
 
-from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, Tenant, db, equals_any_id
 from fencepost.deliveries.filters import parse_uuid_or_none
-from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
+from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.text import tenant_label
@@ -56,8 +54,7 @@ def load_tenant_names(ids: Iterable[str | None]) -> None:
     known = _known_tenant_names()
     if missing := {id_ for id_ in ids if id_ and id_ not in known}:
         known.update(dict.fromkeys(missing))
-        with suppress(NodeUnreachableError):
-            known.update(read_tenant_names(ctx.conn, missing))
+        known.update(read_tenant_names(ctx.conn, missing))
 
 
 def tenant_name(id_: str | None) -> str | None:
@@ -160,18 +157,3 @@ def decode_ids_from_url(text: str) -> list[UUID]:
         ]
     except (ValueError, binascii.Error) as error:
         raise InvalidInputError("ids", "invalid list of ids") from error
-
-
-def parse_delivery_and_switch_node(text: str) -> UUID:
-    """Parse a delivery's id, and switch the request to its node. Raises NodeUnreachableError."""
-    return ops.deliveries.switch_to_delivery_node(ctx, parse_path_id(text, "delivery"))
-
-
-def parse_event_and_switch_node(text: str) -> UUID:
-    """Parse an event's id, and switch the request to its node. Raises NodeUnreachableError."""
-    return ops.deliveries.switch_to_event_node(ctx, parse_path_id(text, "event"))
-
-
-def node_name_to_show() -> str | None:
-    """Return the name of the request's node, or None without a fleet or for a bound user."""
-    return ctx.current_node.name if ctx.current_node and ctx.may_see_node_names else None

@@ -21,9 +21,6 @@ def describe_stop(sub: Subscription, since: datetime | None) -> str:
         is_hidden = g.actor.tenant and not (cause.is_automatic or cause is ChangeCause.CUSTOMER)
         return "" if is_hidden else f"({str(sub.paused_reason).removeprefix('turned off ')})"
     actor = _find_pausing_actor(sub, since)
-    if ctx.fleet and ctx.fleet.owner.name in ctx.unreachable_node_names:  # it has the audit log
-        is_hidden = g.actor.tenant and not cause.is_automatic
-        return f"({'the reason cannot be read right now' if is_hidden else sub.paused_reason})"
     if is_portal_request():
         return _describe_pause_for_customer(sub, cause, actor)
     return f"by {actor or ('the sender' if g.actor.tenant else 'a worker')}: {sub.paused_reason}"
@@ -44,4 +41,4 @@ def _find_pausing_actor(sub: Subscription, since: datetime | None) -> str | None
         action="subscription.pause", target=str(sub.id), outcome="done", since=since
     )
     entries = ops.audit.list_audit_entries(ctx, pauses, limit=1).rows
-    return entries[0].row.actor if entries else None
+    return entries[0].actor if entries else None

@@ -3,16 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from functools import partial
-from heapq import nlargest
-from itertools import chain
 from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request, url_for
 from sqlalchemy import select
 
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.dashboard.ui.presentation import format_time_to_minute
@@ -210,10 +206,7 @@ def _choose_period(sub: UUID | None, tenant: str | None) -> timedelta:
     }
     if kept := lengths.get(request.args.get("auto", "")):
         return kept
-    of_nodes = fleet.run_on_each_node(
-        partial(_list_newest_delivery_ids, sub, None if tenant == TENANT_WILDCARD else tenant)
-    )
-    newest = nlargest(_DELIVERIES_IN_AUTOMATIC_PERIOD, chain(*of_nodes))
+    newest = _list_newest_delivery_ids(sub, None if tenant == TENANT_WILDCARD else tenant)
     if not newest:
         return DEFAULT_PERIOD
     age = g.now - uuid7_timestamp(newest[-1])

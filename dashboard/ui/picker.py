@@ -8,7 +8,6 @@ from typing import Final
 from flask import g, request
 
 from fencepost.catalogue.entries import EventType
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.deliveries.grouping import group_by
 from fencepost.errors import InvalidInputError
@@ -117,26 +116,10 @@ def read_submitted_patterns(saved: str = "") -> str:
     return " ".join(picked + typed)
 
 
-def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
-    """Return a warning for each pattern that matches no type that any node knows."""
-    warnings = unknown_event_type_warnings(current_request_connection(), patterns)
-    # A tenant sees only the event types in the catalogue, which every node has. An operator also
-    # sees types that were merely published, perhaps on another node.
-    if warnings and g.actor.tenant is None and fleet.nodes_for_request():
-        node_results = fleet.run_on_each_node(
-            lambda: unknown_event_type_warnings(current_request_connection(), warnings)
-        )
-        return {
-            pattern: text
-            for pattern, text in warnings.items()
-            if all(pattern in result for result in node_results)
-        }
-    return warnings
-
-
 def reject_unknown_patterns_once(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
     """Raise InvalidInputError the first time that a new, valid pattern matches no known type."""
-    warnings = unknown_pattern_warnings([each for each in patterns if each not in saved])
+    new = [each for each in patterns if each not in saved]
+    warnings = unknown_event_type_warnings(current_request_connection(), new)
     if warnings.keys() - request.form.get("warned", "").split():
         g.warned = " ".join(warnings)
         advice = "Nothing was saved. Correct it, or save again to keep it."

@@ -344,7 +344,6 @@ REPLAY_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
     "RUNNING": StateStyle("Running", "busy", "arrow"),
     "PAUSED": StateStyle("Paused", "warn", "pause"),
     "CANCELLED": StateStyle("Cancelled", "quiet", "square"),
-    "UNKNOWN": StateStyle("Unknown", "warn", "clock"),
     "DONE": StateStyle("Done", "quiet", "check"),
     "FAILED": StateStyle("Failed", "bad", "cross"),
 }

@@ -72,7 +72,7 @@ def read_choice[BulkActionT: BulkAction](main: BulkActionT) -> DraftChoice[BulkA
     if not isinstance(main, Replay) or not {"with", "choose"} & set(request.values):
         return DraftChoice(main, {}, ())
     ids = parse_ids("with", request.values.getlist("with"))[: len(_KINDS)]
-    others = [ops.bulk.get_merged_action(ctx, type(main), id_) for id_ in ids]
+    others = [ops.bulk.get_action(ctx, type(main), id_) for id_ in ids]
     by_kind = {kind_of(each): each for each in (*others, main)}
     return DraftChoice(main, by_kind, _read_kinds())
 
@@ -102,20 +102,25 @@ def _read_kinds() -> list[str]:
     return [kind for kind in _KINDS if kind in request.values.getlist("choose")]
 
 
+def read_kinds_to_count() -> list[str]:
+    """Return the kinds that a request asks to count, or else the dead letters."""
+    return _read_kinds() or ["dead"]
+
+
 def draft_choice_of_list(scope: DeliveryFilter) -> str:
     """Count each kind within a list's filter, and return the dialog's URL."""
     scope = scope.with_absolute_times(g.now)
     return _draft_kinds(
         scope,
         lambda state, timeout: ops.bulk.draft_replay(
-            ctx, replace(scope, state=(state,)), may_leave_out=True, timeout=timeout
+            ctx, replace(scope, state=(state,)), timeout=timeout
         ),
     )
 
 
 def draft_choice_of_selection(scope: DeliveryFilter) -> str:
     """Count the selected rows, and return the dialog's URL. Discarded ones need their own draft."""
-    draft = partial(ops.bulk.draft_replay, ctx, may_leave_out=True)
+    draft = partial(ops.bulk.draft_replay, ctx)
     discarded = replace(scope, discarded=True)
     count = 0
     if scope.discarded is None and not g.actor.is_customer:
@@ -135,14 +140,13 @@ def draft_choice_of_period(scope: DeliveryFilter) -> str:
             replace(scope, since=None),
             failed_since=scope.since or ANY_TIME,
             failed_states=(state,),
-            may_leave_out=True,
             timeout=timeout,
         ),
     )
 
 
 def _draft_kinds(scope: DeliveryFilter, draft: Callable[[State, str | None], Replay]) -> str:
-    kinds = _read_kinds()
+    kinds = read_kinds_to_count()
     others = []
 
     def add(kind: str, make: Callable[[str], Replay]) -> None:
@@ -178,9 +182,9 @@ def _draft_unsent(scope: DeliveryFilter, timeout: str) -> Replay:
     sub = get_subscription(ctx.conn, scope.sub[0])
     until = min(cast("datetime", scope.until or g.now), g.now)
     since = min(cast("datetime", scope.since or sub.created_at), until)
-    return ops.bulk.draft_backfill(ctx, sub.id, since, until, may_leave_out=True, timeout=timeout)
+    return ops.bulk.draft_backfill(ctx, sub.id, since, until, timeout=timeout)
 
 
 def _draft_delivered(scope: DeliveryFilter, timeout: str) -> Replay:
     delivered = replace(scope, state=(State.DELIVERED,), discarded=None)
-    return ops.bulk.draft_replay(ctx, delivered, may_leave_out=True, timeout=timeout)
+    return ops.bulk.draft_replay(ctx, delivered, timeout=timeout)

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -12,7 +11,6 @@ from flask import g
 from fencepost import operations as ops
 from fencepost.dashboard.auth import Role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui.exchange import (
@@ -92,12 +90,6 @@ class LastSubscriptionFailure:
 
 def read_last_subscription_failure(sub: UUID, whose: Whose) -> LastSubscriptionFailure | None:
     """Return the last failure among a subscription's undelivered deliveries, if any."""
-    read = partial(_read_last_failure_on_node, sub, whose)
-    failures = filter(None, fleet.run_on_each_node(read))
-    return max(failures, key=lambda failure: failure.at, default=None)
-
-
-def _read_last_failure_on_node(sub: UUID, whose: Whose) -> LastSubscriptionFailure | None:
     failure = read_last_failures(current_request_connection(), [sub]).get(sub)
     if failure is None:
         return None

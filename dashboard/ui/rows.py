@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 from uuid import UUID
 
 from flask import g
-from werkzeug.utils import cached_property  # functools' version locks all instances in Python 3.11
 
 from fencepost.dashboard.charts import rows as lines
 from fencepost.dashboard.context import ctx
@@ -17,7 +17,6 @@ from fencepost.dashboard.ui.unsent import UnsentEvent
 from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import Delivery
-from fencepost.store.fleet import Node
 from fencepost.store.history.events import RefsAndIdempotencyKey, read_refs_and_idempotency_keys
 from fencepost.store.history.row_timelines import (
     FENCED_STATE,
@@ -39,10 +38,9 @@ class DeliveryListRow(NamedTuple):
 
 @dataclass
 class DeliveryListRows:
-    """A list's deliveries and their nodes. Labels and trails are loaded once, when needed."""
+    """A list's deliveries. Labels and trails are loaded once, when needed."""
 
     deliveries: Sequence[Delivery]
-    nodes: Sequence[Node] | None = None
     requested_scale: lines.RowTimeScale | None = None  # or else the smallest that fits
     events: Sequence[UnsentEvent] = ()  # newest first, as the deliveries then are
 
@@ -83,8 +81,7 @@ class DeliveryListRows:
 
     def count_fenced_writes(self) -> int:
         """Count the fenced writes to these deliveries."""
-        ids = [row.id for row in self.deliveries]
-        return sum(ctx.run_on_each_node(lambda conn: count_fenced_writes(conn, ids), self.nodes))
+        return count_fenced_writes(ctx.conn, [row.id for row in self.deliveries])
 
     def __iter__(self) -> Iterator[DeliveryListRow]:
         """Load the events' labels and the trails, and yield a row for each delivery."""
@@ -105,21 +102,10 @@ class DeliveryListRows:
         self,
     ) -> tuple[Mapping[UUID, RefsAndIdempotencyKey], Mapping[UUID, Sequence[TimelineMarker]]]:
         ids = [row.id for row in self.deliveries]
-        keyring = ctx.keyring
         event_ids = {row.event_id for row in self.deliveries}
-        labels: dict[UUID, RefsAndIdempotencyKey] = {}
-        marks: dict[UUID, Sequence[TimelineMarker]] = {}
-        for node_labels, node_markers in ctx.run_on_each_node(
-            lambda conn: (
-                read_refs_and_idempotency_keys(conn, keyring, event_ids),
-                read_timeline_markers(conn, ids),
-            ),
-            self.nodes,
-        ):
-            labels |= node_labels
-            # Replace rather than append: during a move, two nodes have the same trails.
-            marks |= group_by(node_markers, lambda mark: mark.delivery_id)
-        return labels, marks
+        labels = read_refs_and_idempotency_keys(ctx.conn, ctx.keyring, event_ids)
+        markers = read_timeline_markers(ctx.conn, ids)
+        return labels, group_by(markers, lambda mark: mark.delivery_id)
 
 
 def read_requested_scale() -> lines.RowTimeScale:

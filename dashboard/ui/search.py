@@ -5,8 +5,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import partial
-from itertools import chain
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -29,7 +27,6 @@ from fencepost.store.history.deliveries import (
     SearchHit,
     SearchResults,
     find_subscriptions_by_url,
-    merge_search_results,
     search_exact_or_prefix,
     search_exact_then_substring,
 )
@@ -105,15 +102,10 @@ def url_of(hit: SearchHit) -> str:
 
 
 def search_everything(text: str) -> SearchResults:
-    """Search all nodes. The parameter ``start`` goes on with older events."""
+    """Search ids, keys, references and names. The parameter ``start`` goes on with older events."""
     start = parse_path_id(request.args["start"], "event") if request.args.get("start") else None
-    keyring, is_bound = ctx.keyring, bool(g.actor.tenant)
-    return merge_search_results(
-        ctx.run_on_each_node(
-            lambda conn: search_exact_then_substring(
-                conn, text, keyring=keyring, is_bound=is_bound, start=start
-            )
-        )
+    return search_exact_then_substring(
+        ctx.conn, text, keyring=ctx.keyring, is_bound=bool(g.actor.tenant), start=start
     )
 
 
@@ -127,7 +119,7 @@ def understand(scope: DeliveryFilter) -> Search:
     words = _list_words(text)
     spellings = (each for word in words for each in (word, word.upper(), word.lower()))
     for spelling in dict.fromkeys([text, *spellings]):
-        exact = _search_exactly(spelling)
+        exact = search_exact_or_prefix(ctx.conn, spelling, keyring=ctx.keyring).exact
         if not any(map(_is_listed, exact)):
             continue
         if spelling == text:
@@ -172,7 +164,7 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
     rest = replace(scope, q=None, ref_hash=())
     meanings = []
     tenant = _TENANT_WORD_PATTERN.sub("", text)
-    if not g.actor.tenant and any(ctx.run_on_each_node(partial(is_known_tenant, tenant=tenant))):
+    if not g.actor.tenant and is_known_tenant(ctx.conn, tenant):
         meanings.append(_as_tenant(scope, tenant))
     if not g.actor.tenant and text:
         ids = find_tenants_named(ctx.conn, tenant, limit=MAX_SEARCH_HITS)
@@ -216,16 +208,10 @@ def _find_event_type(text: str) -> str | None:
         check_event_type_globs([text], field="q", maximum=1)
     except InvalidInputError:
         return None
-    known = list(chain(*ctx.run_on_each_node(list_known_types)))
+    known = list_known_types(ctx.conn)
     if fnmatch.filter(known, text):
         return text
     return next((name for name in known if name.lower() == text.lower()), None)
-
-
-def _search_exactly(text: str) -> Sequence[SearchHit]:
-    keyring = ctx.keyring
-    parts = ctx.run_on_each_node(lambda conn: search_exact_or_prefix(conn, text, keyring=keyring))
-    return merge_search_results(parts).exact
 
 
 def _is_listed(hit: SearchHit) -> bool:

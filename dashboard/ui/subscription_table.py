@@ -18,7 +18,6 @@ from fencepost.dashboard.ui.periods import StatisticsPageParams
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED
-from fencepost.operations.fleet.health import find_unreachable_tenants
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
@@ -54,7 +53,6 @@ class SubscriptionTableRow:
     standing: backlog.SubscriptionBacklog
     failure: endpoints.SubscriptionLastFailure | None  # the subscription's most recent failure
     streak: endpoints.FailureStreak
-    away: str | None  # the name of its tenant's node, if that node is unreachable
     diagnosis: HealthDiagnosis | None = None
 
 
@@ -89,9 +87,7 @@ def read_subscription_table(
         unexamined = 0 if name else survey.estimates[state]
     query = _select_ids_by_list_filter(period, state, name, worst)
     if sort == "waiting":
-        due = ops.statistics.query_nodes_and_merge(
-            ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
-        )
+        due = backlog.count_due_by_subscription(ctx.conn, tenant=g.actor.tenant)
         worst = [each.id for each in due]
     # Cutting ``worst`` to ``limit`` is safe only when no list filter can remove any of them later.
     if sort == "failing" and not name and state != HealthStatus.PAUSED:
@@ -150,9 +146,8 @@ def _sort_ids_by_metric(
         case "failing" | "waiting":
             scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
         case "retry_rate":
-            figures = ops.statistics.query_nodes_and_merge(
-                ctx,
-                read_metrics_by_subscription,
+            figures = read_metrics_by_subscription(
+                ctx.conn,
                 period.window,
                 ids,
                 of=NO_DURATIONS_OR_DLQ_REASONS,
@@ -160,9 +155,8 @@ def _sort_ids_by_metric(
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
-            figures = ops.statistics.query_nodes_and_merge(
-                ctx,
-                read_metrics_by_subscription,
+            figures = read_metrics_by_subscription(
+                ctx.conn,
                 period.window,
                 ids,
                 of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
@@ -174,9 +168,7 @@ def _sort_ids_by_metric(
             }
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            backlogs = ops.statistics.query_nodes_and_merge(
-                ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
-            )
+            backlogs = backlog.read_subscription_backlogs(ctx.conn, ids, tenant=g.actor.tenant)
             scores = {id_: each.dead for id_, each in backlogs.items()}
         case _:
             return ids
@@ -192,23 +184,17 @@ def read_table_rows(
     ids: Sequence[UUID], period: StatisticsPageParams, survey: UnhealthySubscriptions | None
 ) -> Sequence[SubscriptionTableRow]:
     """Load the rows of these subscriptions, in the same order."""
-    reads = ops.statistics.QueryBatch(ctx)
-    pending_reads = (
-        reads.add_query(
-            read_metrics_by_subscription,
-            period.window,
-            ids,
-            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
-            tenant=period.effective_tenant,
-        ),
-        reads.add_query(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
-        reads.add_query(endpoints.read_last_failures, ids),
-        reads.add_query(endpoints.read_failure_streaks, ids),
+    conn = ctx.conn
+    figures = read_metrics_by_subscription(
+        conn,
+        period.window,
+        ids,
+        of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
+        tenant=period.effective_tenant,
     )
-    figures = pending_reads[0]()
-    backlogs = pending_reads[1]()
-    failures = pending_reads[2]()
-    streaks = pending_reads[3]()
+    backlogs = backlog.read_subscription_backlogs(conn, ids, tenant=g.actor.tenant)
+    failures = endpoints.read_last_failures(conn, ids)
+    streaks = endpoints.read_failure_streaks(conn, ids)
     query = select(
         SubscriptionRow.id,
         SubscriptionRow.name,
@@ -219,15 +205,9 @@ def read_table_rows(
         SubscriptionRow.created_at,
     ).where(equals_any_id(SubscriptionRow.id, ids))
     row_by_id = {row.id: row for row in db.session.execute(query)}
-    tenants = {row.tenant for row in row_by_id.values()}
-    load_tenant_names(tenants)
-    away = find_unreachable_tenants(ctx, tenants)
+    load_tenant_names(row.tenant for row in row_by_id.values())
     diagnoses = survey.found if survey else {}
-    healths = {
-        id_: diagnoses[id_]
-        for id_ in row_by_id
-        if id_ in diagnoses and row_by_id[id_].tenant not in away
-    }
+    healths = {id_: diagnoses[id_] for id_ in row_by_id if id_ in diagnoses}
     undiagnosed_ids = [id_ for id_ in ids if id_ not in healths]
     healths |= ops.health.read_subscription_health(
         ctx, undiagnosed_ids, may_wait=not survey or bool(survey.estimates)
@@ -243,7 +223,6 @@ def read_table_rows(
             standing=backlogs[row.id],
             failure=failures.get(row.id),
             streak=streaks[row.id],
-            away=away.get(row.tenant),
             diagnosis=healths.get(row.id),
         )
         for row in rows

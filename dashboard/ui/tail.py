@@ -11,6 +11,7 @@ from flask import g, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.log_filter import delivery_list_endpoint
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, DeliveryFilter
 from fencepost.deliveries.timeline import SegmentKind, Timeline
@@ -74,7 +75,7 @@ def name_causes(scope: DeliveryFilter, causes: Sequence[TailCause]) -> list[Shar
 def list_url(scope: DeliveryFilter) -> str:
     """Return the address of the deliveries that match a filter."""
     params: dict[str, Any] = scope.to_params()
-    return url_for("deliveries.index", **params)
+    return url_for(delivery_list_endpoint(), **params)
 
 
 def _most_common_longest_state(sample: Sequence[Timeline]) -> str | None:

@@ -1,5 +1,6 @@
 """The events that were not sent, and why. The list of deliveries shows them among its rows."""
 
+import operator
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -15,7 +16,6 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.names import load_tenant_names, tenant_name
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.events import TENANT_WILDCARD, is_own_type
 from fencepost.ids import uuid7_timestamp
@@ -27,6 +27,7 @@ from fencepost.store.history.events import RefsAndIdempotencyKey
 SCAN_LIMIT_AMONG_DELIVERIES: Final = 2_000
 """How many events are looked at for one page of deliveries. The tab "Not sent" looks further."""
 _MAX_MISSES_NAMED: Final = 5
+_BY_ID: Final = operator.attrgetter("id")
 _SHARED_FILTERS: Final = {"tenant", "sub", "type", "from", "to", "q"}
 
 
@@ -127,11 +128,32 @@ def add_unsent_events(
     if stop:  # the deliveries go on, and the page says so
         ends[onward] = None
     found = replace(found, rows=[each for each in found.rows if each.misses], **ends)
-    pages: list[Page[Any]] = [page, found]
-    merged = merge_node_pages(
-        pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=bool(before)
-    )
+    merged = _interleave(page, found, limit, is_backwards=bool(before))
     return merged, uuid7_timestamp(stop.id) if stop else None
+
+
+def _interleave(
+    deliveries: Page[Delivery], events: Page[UnsentEvent], limit: int, *, is_backwards: bool
+) -> Page[Any]:
+    """Sort both into one page, newest first. ``is_backwards`` means that they were read upwards.
+
+    The page ends where either was read no further, because that one may have more rows after it.
+    """
+    pages: list[Page[Any]] = [deliveries, events]
+    ends = [page.prev if is_backwards else page.next for page in pages]
+    has_start = any(page.next if is_backwards else page.prev for page in pages)
+    nearest, is_within = (min, operator.le) if is_backwards else (max, operator.ge)
+    end = nearest(filter(None, ends), key=_BY_ID, default=None)
+    rows = sorted(
+        (row for page in pages for row in page.rows if not end or is_within(row.id, end.id)),
+        key=_BY_ID,
+        reverse=not is_backwards,
+    )
+    if len(rows) > limit:
+        rows = rows[:limit]
+        end = KeysetPosition(rows[-1].id)
+    start = KeysetPosition(rows[0].id) if rows and has_start else None
+    return Page(rows[::-1], start, end) if is_backwards else Page(rows, end, start)
 
 
 def read_unsent_page(

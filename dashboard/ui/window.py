@@ -10,8 +10,6 @@ from flask import Flask, g, redirect, request, url_for
 from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost import operations as ops
-from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation, zones
@@ -200,17 +198,9 @@ def _outage_start_time_bound(subs: Sequence[str], tenants: Sequence[str]) -> str
     subscription_ids = parse_ids("sub", filter(None, subs))
     tenants = [check_tenant_id(each) for each in tenants if each] or [g.actor.tenant]
     if len(subscription_ids) == 1:
-        start = find_endpoint_outage_start(
-            current_request_connection(),
-            subscription_ids[0],
-            ops.statistics.make_node_query_runner(ctx),
-        )
+        start = find_endpoint_outage_start(current_request_connection(), subscription_ids[0])
     elif not subscription_ids and len(tenants) == 1 and tenants[0]:
-        start = find_tenant_outage_start(
-            current_request_connection(),
-            tenants[0],
-            ops.statistics.make_node_query_runner(ctx, tenants[0]),
-        )
+        start = find_tenant_outage_start(current_request_connection(), tenants[0])
     else:
         noun = portal_or_dashboard_noun("subscription")
         if not g.actor.tenant:

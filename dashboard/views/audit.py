@@ -12,7 +12,6 @@ from flask import Blueprint, Response, g, request, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import render_list_and_push_url
 from fencepost.dashboard.ui.layout import rows_per_page
@@ -57,9 +56,9 @@ def index() -> Response:
         before=cursors.decode(before or None, scope=fingerprint, field="before"),
     )
     filter_params: dict[str, Any] = dict(scope.to_params())
-    targets = {id_ for each in page.rows if (id_ := parse_uuid_or_none(each.row.target))}
+    targets = {id_ for each in page.rows if (id_ := parse_uuid_or_none(each.target))}
     names = subscription_names_by_id(targets, with_tenants=True)
-    load_tenant_names(id_ for each in page.rows for id_ in (each.row.tenant, _tenant_of(each.row)))
+    load_tenant_names(id_ for each in page.rows for id_ in (each.tenant, _tenant_of(each)))
     return render_list_and_push_url(
         "audit/index.html",
         url=url_for(".index", **filter_params, after=after or None, before=before or None),
@@ -70,7 +69,6 @@ def index() -> Response:
             filter_params, before=cursors.encode(page.prev, scope=fingerprint)
         ),
         next_url=_pagination_url(filter_params, after=cursors.encode(page.next, scope=fingerprint)),
-        in_fleet=bool(current_fleet()),
     )
 
 
@@ -83,17 +81,13 @@ class DisplayedAuditEntry:
     """An audit entry prepared for display."""
 
     row: AuditEntry
-    node: str | None
     url: str | None  # the URL of the target's page
     name: str | None  # the target's name
     reason: str | None
     params: str
 
 
-def _to_display_entry(
-    entry: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]
-) -> DisplayedAuditEntry:
-    row = entry.row
+def _to_display_entry(row: AuditEntry, names: Mapping[UUID, str]) -> DisplayedAuditEntry:
     params = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = params.pop("reason", None)
     kind = _target_kind_of_entry(row)
@@ -105,7 +99,6 @@ def _to_display_entry(
     url_values: dict[str, Any] = {f"{kind}_id": id_}
     return DisplayedAuditEntry(
         row,
-        entry.node,
         url=url_for(f"{_BLUEPRINT_BY_TARGET_KIND[kind]}.show", **url_values)
         if kind and id_
         else None,

@@ -3,15 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from flask import Blueprint, Response, g, redirect, request, url_for
-from werkzeug.wrappers import Response as BaseResponse
+from flask import Blueprint, Response, g, request
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import also_in_portal, requires_role
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.retries import summarize_retries
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
-from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import filters, statuses
 from fencepost.dashboard.ui.export import export_deliveries_as_csv
 from fencepost.dashboard.ui.filters import read_delivery_filter
@@ -21,7 +19,6 @@ from fencepost.dashboard.ui.lists import (
     name_destinations,
     read_delivery_list_page,
 )
-from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import (
     decode_ids_from_url,
 )
@@ -42,11 +39,8 @@ blueprint = Blueprint("deliveries", __name__)
 
 @blueprint.get("/deliveries")
 @requires_role("viewer")
-@also_in_portal
-def index() -> BaseResponse:
-    """List deliveries and the events that were not sent, newest first. The portal has its log."""
-    if is_portal_request():
-        return redirect(url_for("events.index", **LogFilter.from_request().params), 303)
+def index() -> Response:
+    """List deliveries and the events that were not sent, newest first."""
     search = understand_or_find_similar(read_delivery_filter())
     kept = {"unsent": "1"} if is_only_unsent() else {}
     if "start" in request.args:
@@ -58,7 +52,6 @@ def index() -> BaseResponse:
         preserved_params=kept,
     )
     is_empty = not (listing.rows or listing.events)
-    nodes = ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
     return render_list_and_push_url(
         "deliveries/list.html",
         url=listing.url,
@@ -67,7 +60,7 @@ def index() -> BaseResponse:
         kept={"unsent": kept.get("unsent")},
         tail=summarize_tail(listing.scope),
         retries=summarize_retries(listing.scope),
-        drawn=DeliveryListRows(listing.rows, nodes, events=listing.events),
+        drawn=DeliveryListRows(listing.rows, events=listing.events),
         tabs=statuses.list_status_tabs(listing.params),
         backlog_tabs=statuses.list_backlog_tabs(listing.params),
         no_state=statuses.NO_STATUS,
@@ -101,8 +94,7 @@ def refresh_rows() -> Response:
         events = read_unsent_page(EventListFilter(ids=event_ids), scope, limit=len(event_ids)).rows
     rows = [row for row, _ in current]
     unmatched_ids = frozenset(row.id for row, matches in current if not matches)
-    nodes = ops.deliveries.nodes_for_list_filter(ctx, scope)
-    list_rows = DeliveryListRows(rows, nodes, read_requested_scale(), events)
+    list_rows = DeliveryListRows(rows, read_requested_scale(), events)
     is_dlq = "dlq" in request.args
     fenced_count = 0 if g.actor.tenant else list_rows.count_fenced_writes()
     return render_block_or_304(

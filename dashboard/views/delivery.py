@@ -26,9 +26,8 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.names import (
-    node_name_to_show,
     parse_attempt_number,
-    parse_delivery_and_switch_node,
+    parse_path_id,
     read_enum_query_param,
 )
 from fencepost.dashboard.ui.payloads import download_payload_or_body, read_payload_context
@@ -117,7 +116,7 @@ def _read_int_params(name: str) -> list[int]:
 @also_in_portal
 def show(delivery_id: str) -> Response:
     """Show a delivery."""
-    return _render_page(parse_delivery_and_switch_node(delivery_id), read_delivery_page_params())
+    return _render_page(parse_path_id(delivery_id, "delivery"), read_delivery_page_params())
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
@@ -126,7 +125,7 @@ def show(delivery_id: str) -> Response:
 def show_attempt(delivery_id: str, number: str) -> Response:
     """Show a delivery with one attempt open."""
     attempt = parse_attempt_number(number)
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     rows = timelines.read_attempt_trail_rows(current_request_connection(), id_, attempt)
     view = replace(read_delivery_page_params(), attempts=[attempt], all=True)
     if get_delivery(current_request_connection(), id_).seq - rows[0].seq >= TRAIL_ROWS_PER_PAGE:
@@ -155,7 +154,7 @@ def _render_page(
 @also_in_portal
 def open_attempt(delivery_id: str) -> Response:
     """Show what an attempt's row opens."""
-    return _render_attempt(parse_delivery_and_switch_node(delivery_id))
+    return _render_attempt(parse_path_id(delivery_id, "delivery"))
 
 
 def _render_attempt(delivery_id: UUID, *, is_revealed: bool = False) -> Response:
@@ -179,7 +178,7 @@ def download_payload(delivery_id: str) -> Response:
     if not is_portal_request():
         abort(404)
     return download_payload_or_body(
-        parse_delivery_and_switch_node(delivery_id), is_body=request.args.get("as") == "body"
+        parse_path_id(delivery_id, "delivery"), is_body=request.args.get("as") == "body"
     )
 
 
@@ -200,11 +199,11 @@ def side_panel(delivery_id: str) -> Response:
 
 def _render_view_if_changed(delivery_id: str, *, in_panel: bool) -> Response:
     view = read_delivery_page_params()
-    context = _read_view_context(parse_delivery_and_switch_node(delivery_id), view)
+    context = _read_view_context(parse_path_id(delivery_id, "delivery"), view)
     details = context["story"]
     version = (
         details.delivery.seq, len(details.timeline.fenced), details.explanation,
-        [context[name] for name in ("obstacle", "refusals", "aftermath", "node")],
+        [context[name] for name in ("obstacle", "refusals", "aftermath")],
         request.query_string, g.actor,
         view.until is not None and _to_epoch_ms(details.about.now) >= view.until,
     )  # fmt: skip
@@ -218,8 +217,7 @@ def _render_view_if_changed(delivery_id: str, *, in_panel: bool) -> Response:
 @portal_only
 def show_last_response(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
-    # Locate the delivery before getting a connection, because that may switch the request's node.
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     details = read_detailed_delivery(current_request_connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
     return render_page_or_fragment(
         "events/_answer.html",
@@ -248,7 +246,7 @@ def _troubleshooting_hints(details: DetailedDelivery) -> Sequence[str]:
 @requires_role("viewer")
 def as_json(delivery_id: str) -> Response:
     """Return the timeline in the API's format to a logged-in browser."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     details = read_detailed_delivery(current_request_connection(), id_)
     return jsonify(convert.timeline_json(details.timeline, details.explanation))
 
@@ -257,7 +255,7 @@ def as_json(delivery_id: str) -> Response:
 @requires_role("viewer")
 def as_csv(delivery_id: str) -> Response:
     """Export the trail as CSV."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     conn = current_request_connection()
     delivery = get_delivery(conn, id_)
     rows = [convert.trail_row_json(row) for row in read_trail(conn, delivery.id)]
@@ -316,7 +314,6 @@ def _read_view_context(delivery_id: UUID, view: DeliveryPageParams) -> dict[str,
     return {
         "view": view,
         "open_attempts": view.attempts or ([delivery.attempt_count] if opens_last else []),
-        "node": node_name_to_show(),
         "story": details,
         "delivery": delivery,
         "subscription": about.subscription,
@@ -355,7 +352,7 @@ def _to_epoch_ms(moment: datetime) -> int:
 @also_in_portal
 def confirm_action(delivery_id: str, name: str) -> Response:
     """Ask for confirmation before replaying or discarding a delivery."""
-    return _render_confirmation(parse_delivery_and_switch_node(delivery_id), name)
+    return _render_confirmation(parse_path_id(delivery_id, "delivery"), name)
 
 
 @blueprint.post("/deliveries/<delivery_id>/<any(replay, discard):name>")
@@ -363,7 +360,7 @@ def confirm_action(delivery_id: str, name: str) -> Response:
 @also_in_portal
 def replay_or_discard(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     if is_portal_request() and (
         name != "replay" or get_delivery(current_request_connection(), id_).is_discarded
     ):
@@ -392,7 +389,7 @@ def replay_or_discard(delivery_id: str, name: str) -> BaseResponse:
 @requires_role("operator")
 def reveal_payload(delivery_id: str) -> Response:
     """Show or download the payload and any transformed body, after recording the access."""
-    id_ = parse_delivery_and_switch_node(delivery_id)
+    id_ = parse_path_id(delivery_id, "delivery")
     if request.form.get("as") in {"file", "body"}:
         return download_payload_or_body(id_, is_body=request.form["as"] == "body")
     if is_htmx_fragment_request():

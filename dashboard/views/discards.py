@@ -27,13 +27,13 @@ def draft() -> BaseResponse:
     """Draft a bulk discard and ask for confirmation."""
     if not request.form.get("unsent"):
         scope = read_bulk_action_scope(request.form)
-        return bulk_pages.redirect_to_draft(ops.bulk.draft_discard(ctx, scope, may_leave_out=True))
+        return bulk_pages.redirect_to_draft(ops.bulk.draft_discard(ctx, scope))
     try:
         since, until = read_time_range(request.form)
         types = split_types(" ".join(request.form.getlist("type")))
         params = {"type": types, "from": [since], "to": [until]}
         scope = DeliveryFilter.from_params(params, known_only=True)
-        drafted = ops.bulk.draft_unsent_discard(ctx, scope, may_leave_out=True)
+        drafted = ops.bulk.draft_unsent_discard(ctx, scope)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment("discards/new.html", status=422, faults=faults)

@@ -12,7 +12,6 @@ from sqlalchemy import select
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
@@ -51,7 +50,6 @@ from fencepost.errors import InvalidInputError
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
 from fencepost.stats.figures import TimeWindow
-from fencepost.store.each_node import latest_time
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics.dead_groups import read_last_dlq_entry_time
 from fencepost.store.statistics.figures import (
@@ -99,9 +97,7 @@ def _render_flat_list() -> Response:
         listing=listing,
         search=search,
         obstacles=reasons_not_replayable(listing.rows),
-        drawn=DeliveryListRows(
-            listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
-        ),
+        drawn=DeliveryListRows(listing.rows),
         past=None if listing.rows else read_recent_dlq_activity(),
         left_out=_count_outside_period(search.scope),
         outlook=_read_outlook_if_few(search.scope),
@@ -322,13 +318,6 @@ class RecentDlqActivity:
 
 def read_recent_dlq_activity() -> RecentDlqActivity:
     """Load the DLQ's recent history from the statistics."""
-    histories = fleet.run_on_each_node(_read_dlq_activity_on_node)
-    return RecentDlqActivity(
-        latest_time(each.last_at for each in histories), sum(each.replayed for each in histories)
-    )
-
-
-def _read_dlq_activity_on_node() -> RecentDlqActivity:
     conn = current_request_connection()
     now = read_database_time(conn)
     week = read_counters_and_histograms(
@@ -345,14 +334,7 @@ def reasons_not_replayable(rows: Collection[Delivery]) -> Mapping[UUID, str]:
     removed = _ids_where_column_not_null(
         Subscription, {row.subscription_id for row in rows}, Subscription.removed_at
     )
-    events = {row.event_id for row in rows}
-    erased = {
-        id_
-        for ids in fleet.run_on_each_node(
-            lambda: _ids_where_column_not_null(Event, events, Event.erased_at)
-        )
-        for id_ in ids
-    }
+    erased = _ids_where_column_not_null(Event, {row.event_id for row in rows}, Event.erased_at)
     erasure_reasons = {row.id: "payload erased" for row in rows if row.event_id in erased}
     removal_reasons = {
         row.id: "subscription removed" for row in rows if row.subscription_id in removed

@@ -50,7 +50,7 @@ def index() -> Response:
     search_text = request.args.get("find", "").strip()
     entries = [
         each
-        for each in ops.statistics.query_nodes_and_merge(ctx, event_types.list_catalogue_entries)
+        for each in event_types.list_catalogue_entries(ctx.conn)
         if search_text.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
@@ -71,9 +71,7 @@ def index() -> Response:
 @requires_role("viewer")
 def show(event_type: str) -> Response:
     """Show one event type, with the latest events that did not match its schema."""
-    entry = event_types.get_catalogue_entry(
-        ctx.conn, event_type, ops.statistics.make_node_query_runner(ctx)
-    )
+    entry = event_types.get_catalogue_entry(ctx.conn, event_type)
     return render_page_or_fragment(
         "event_types/show.html",
         entry=entry,

@@ -4,9 +4,8 @@ import zlib
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
-from uuid import UUID
 
-from flask import Blueprint, Response, g, redirect, request, url_for
+from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
@@ -28,8 +27,7 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.log_filter import LogFilter, load_filter_bar_context
 from fencepost.dashboard.ui.names import (
-    node_name_to_show,
-    parse_event_and_switch_node,
+    parse_path_id,
     read_enum_query_param,
     subscription_names_by_id,
 )
@@ -41,7 +39,7 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.local import practice
-from fencepost.models import source_name_from_event_host
+from fencepost.models import Event, source_name_from_event_host
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.event_log import (
     build_logged_events,
@@ -62,21 +60,13 @@ _TIMELINE_REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished d
 
 @blueprint.get("/events")
 @requires_role("viewer")
-@also_in_portal
-def index() -> BaseResponse:
-    """Show the portal's event log. An operator's is the list of deliveries."""
-    if is_portal_request():
-        log = LogFilter.from_request()
-        url = url_for(".index", **log.params, after=request.args.get("after") or None)
-        context = load_log_template_context(log) | load_filter_bar_context(log)
-        return render_list_and_push_url("events/log.html", url=url, **context)
-    params: dict[str, Any] = {
-        name: request.args.get(name) or None for name in ("tenant", "type", "q", "to")
-    }
-    params["from"] = request.args.get("from", "")
-    if sub := request.args.get("passed_by"):
-        params |= {"sub": sub, "unsent": 1}
-    return redirect(url_for("deliveries.index", **params), 303)
+@portal_only
+def index() -> Response:
+    """Show the portal's event log."""
+    log = LogFilter.from_request()
+    url = url_for(".index", **log.params, after=request.args.get("after") or None)
+    context = load_log_template_context(log) | load_filter_bar_context(log)
+    return render_list_and_push_url("events/log.html", url=url, **context)
 
 
 @blueprint.get("/events/new")
@@ -132,17 +122,16 @@ def refresh_event_log() -> Response:
 @also_in_portal
 def show(event_id: str) -> Response:
     """Show an event. Only the portal shows its payload right away."""
-    id_ = parse_event_and_switch_node(event_id)
+    event = _find_event(event_id)
     if not is_portal_request():
-        return _render_event_page(id_)
-    event = events.get_event(current_request_connection(), id_)
+        return _render_event_page(event)
     (details,) = build_logged_events(current_request_connection(), ctx.keyring, [event])
     lines = log_lines_for_events([details])
     names = subscription_names_by_id(
         {line.subscription_id for line in lines if line.subscription_id}
     )
     return render_page_or_fragment(
-        "events/own.html", refs=details.refs, lines=lines, names=names, **_payload_context(id_)
+        "events/own.html", refs=details.refs, lines=lines, names=names, **_payload_context(event)
     )
 
 
@@ -153,14 +142,17 @@ def show_inline_payload(event_id: str) -> Response:
     """Show an event's payload inside another page. ``line`` keeps the element ids unique."""
     line = zlib.crc32(request.args.get("line", "").encode())
     return render_page_or_fragment(
-        "events/_payload.html", line=line, **_payload_context(parse_event_and_switch_node(event_id))
+        "events/_payload.html", line=line, **_payload_context(_find_event(event_id))
     )
 
 
-def _payload_context(event_id: UUID) -> dict[str, Any]:
-    event = events.get_event(current_request_connection(), event_id)
+def _find_event(event_id: str) -> Event:
+    return ops.deliveries.get_event(ctx, parse_path_id(event_id, "event"))
+
+
+def _payload_context(event: Event) -> dict[str, Any]:
     return payload_template_context(
-        event, partial(ops.payloads.reveal_event_payload, ctx, event_id)
+        event, partial(ops.payloads.reveal_event_payload, ctx, event.id)
     )
 
 
@@ -168,39 +160,37 @@ def _payload_context(event_id: UUID) -> dict[str, Any]:
 @requires_role("operator")
 def reveal_payload(event_id: str) -> Response:
     """Show or download the payload, after recording the access."""
-    id_ = parse_event_and_switch_node(event_id)
+    event = _find_event(event_id)
     if request.form.get("as") == "file":
-        payload = ops.payloads.reveal_event_payload(ctx, id_)
-        headers = {"Content-Disposition": f'attachment; filename="event-{id_}"'}
+        payload = ops.payloads.reveal_event_payload(ctx, event.id)
+        headers = {"Content-Disposition": f'attachment; filename="event-{event.id}"'}
         return Response(payload, headers=headers, content_type="application/octet-stream")
-    context = _payload_context(id_)
-    return _render_event_page(id_, status=409 if "refusal" in context else 200, **context)
+    context = _payload_context(event)
+    return _render_event_page(event, status=409 if "refusal" in context else 200, **context)
 
 
-def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noqa: ANN401
-    context = _read_event_context(event_id) | extra_context
+def _render_event_page(event: Event, **extra_context: Any) -> Response:  # noqa: ANN401
+    context = _read_event_context(event) | extra_context
     try:
         refs = events.read_decrypted_refs(
-            current_request_connection(), process_services().keyring, context["event"].id
+            current_request_connection(), process_services().keyring, event.id
         )
     except KeyUnavailableError, UndecryptableError:
         refs = None
-    finding = events.read_payload_check_failure(current_request_connection(), context["event"].id)
-    if source := source_name_from_event_host(context["event"].node):
+    finding = events.read_payload_check_failure(current_request_connection(), event.id)
+    if source := source_name_from_event_host(event.node):
         context |= {
             "source": source,
-            "relayed_at": events.read_relayed_at(current_request_connection(), event_id),
+            "relayed_at": events.read_relayed_at(current_request_connection(), event.id),
         }
-    return render_page_or_fragment(
-        "events/show.html", refs=refs, finding=finding, node=node_name_to_show(), **context
-    )
+    return render_page_or_fragment("events/show.html", refs=refs, finding=finding, **context)
 
 
 @blueprint.get("/_f/events/<event_id>/deliveries")
 @requires_role("viewer")
 def show_deliveries(event_id: str) -> Response:
     """Refresh the event's deliveries."""
-    context = _read_event_context(parse_event_and_switch_node(event_id))
+    context = _read_event_context(_find_event(event_id))
     time_bucket = (
         g.now.timestamp() // _TIMELINE_REDRAW_SECONDS if context["strips"].is_open else None
     )
@@ -211,10 +201,9 @@ def show_deliveries(event_id: str) -> Response:
     return render_block_or_304("events/show.html", "deliveries", version=version, **context)
 
 
-def _read_event_context(event_id: UUID) -> dict[str, Any]:
+def _read_event_context(event: Event) -> dict[str, Any]:
     conn = current_request_connection()
     scale = read_enum_query_param("scale", ("linear", "compressed"))
-    event = events.get_event(conn, event_id)
     rows = deliveries.list_event_deliveries(
         conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1, failures_first=True
     )

@@ -65,7 +65,7 @@ def start() -> BaseResponse:
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment("holds/new.html", status=422, faults=faults)
-    if not effect.is_confirmed:
+    if not effect.in_force:
         flash_warning(UNCONFIRMED_WARNING, tenant=None)
     return redirect_after_post(url_for(".index"))
 
@@ -94,8 +94,5 @@ def confirm_release(hold_id: str) -> Response:
 def release(hold_id: str) -> BaseResponse:
     """Release a hold."""
     force = request.form.get("force") == "1"
-    released = ops.holds.release_hold(ctx, parse_path_id(hold_id, "hold"), force=force)
-    for name in released.unreachable_nodes:
-        warning = f"Node {name} did not answer. It keeps the hold until it is back."
-        flash_warning(warning, tenant=None)
+    ops.holds.release_hold(ctx, parse_path_id(hold_id, "hold"), force=force)
     return redirect_after_post(url_for(".index"))

@@ -84,7 +84,7 @@ def _read_list_context() -> dict[str, Any]:
         "chosen": filter_params,
         "after": after,
         "incidents": rows,
-        "lacks": count_lacks(ctx, rows, scope.tenant),
+        "lacks": count_lacks(ctx, rows),
         "names": subscription_names_by_id({incident.subscription_id for incident in rows}),
         "has_more_unsettled": bool(unsettled.next),
         "newest_url": after and url_for(".index", **filter_params),

@@ -13,7 +13,6 @@ from uuid import UUID
 from flask import Blueprint, Response, current_app, g, request
 
 from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_hash
-from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Delivery, Replay, db
 from fencepost.dashboard.live import TICK_SIGNAL, SseSubscriber, StreamHub
 from fencepost.dashboard.runtime import process_services
@@ -77,9 +76,7 @@ def _may_see_topic(topic: str) -> bool:
     """Return whether the caller may see a topic's row. The hub itself reads all tenants' rows."""
     kind, _, id_ = topic.partition(":")
     model = Delivery if kind == "delivery" else Replay
-    return not id_ or any(
-        ctx.run_on_each_node(lambda _: db.session.get(model, UUID(id_)) is not None)
-    )
+    return not id_ or db.session.get(model, UUID(id_)) is not None
 
 
 def _read_last_event_id() -> int | None:

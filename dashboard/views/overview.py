@@ -1,9 +1,10 @@
 """``/overview``: system status, key metrics, charts and open alerts."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, cast
 from uuid import UUID
@@ -18,10 +19,8 @@ from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
 from fencepost.dashboard.charts.tiles import Tiles
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
-from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.errors import home_page_path
 from fencepost.dashboard.ui.htmx import (
@@ -51,7 +50,6 @@ from fencepost.stats.figures import (
     DeliveryMetrics,
     TimeWindow,
 )
-from fencepost.store.each_node import latest_time
 from fencepost.store.health.alerts import read_open_alerts
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.incidents import IncidentFilter
@@ -115,18 +113,13 @@ def longest_waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are paused."""
     period = read_period()
     is_live = bool(names.read_enum_query_param("live", ("", "1")))
-    reads = ops.statistics.QueryBatch(ctx, period.effective_tenant)
     sub = period.sub
     tenant = period.effective_tenant
     outbox = None if sub or tenant else read_status(ctx, "oldest_event").oldest_event
-    backlog = reads.add_query(read_backlog, sub, tenant=tenant, counts_dead=False)
-    rows = reads.add_query(
-        list_overdue_deliveries,
-        sub,
-        tenant=tenant,
-        is_live=is_live,
-        limit=_MAX_OVERDUE_DELIVERY_ROWS + 1,
-    )()
+    backlog = read_backlog(ctx.conn, sub, tenant=tenant, counts_dead=False)
+    rows = list_overdue_deliveries(
+        ctx.conn, sub, tenant=tenant, is_live=is_live, limit=_MAX_OVERDUE_DELIVERY_ROWS + 1
+    )
     subscription_ids = {row.subscription_id for row in rows}
     if sub:
         subscription_ids.add(sub)
@@ -138,7 +131,7 @@ def longest_waiting() -> Response:
         is_cut=len(rows) > _MAX_OVERDUE_DELIVERY_ROWS,
         names=subscription_names_by_id(subscription_ids),
         outbox=outbox,
-        standing=backlog(),
+        standing=backlog,
     )
 
 
@@ -166,9 +159,9 @@ def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
     context = _common_template_context(period)
-    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add_query(
-        read_rollup_checksum, period.step_aligned_window, period.sub, tenant=period.effective_tenant
-    )()
+    checksum = read_rollup_checksum(
+        ctx.conn, period.step_aligned_window, period.sub, tenant=period.effective_tenant
+    )
     charts = PeriodCharts(period)
     version = (
         period.query_params(),
@@ -237,8 +230,7 @@ def _read_latest_deliveries(period: StatisticsPageParams) -> dict[str, Any]:
     """Load the newest deliveries, however old, unless a person has picked a period."""
     scope = DeliveryFilter.from_json(period.query_params(seg=None, vs=None))
     rows = ops.deliveries.list_delivery_page(ctx, scope, limit=_MAX_LATEST_DELIVERIES).rows
-    nodes = ops.deliveries.nodes_for_list_filter(ctx, scope)
-    return {"drawn": DeliveryListRows(rows, nodes), "names": name_destinations(rows, ())}
+    return {"drawn": DeliveryListRows(rows), "names": name_destinations(rows, ())}
 
 
 def _intervals_since_epoch(length: timedelta) -> int:
@@ -255,7 +247,6 @@ class WorkerSummary:
 
     rows: Sequence[Worker]
     last_beat: datetime | None  # the most recent heartbeat of any worker
-    unserved: Sequence[str] = ()  # the nodes of a fleet that have no running worker
 
     @property
     def alive_or_late_count(self) -> int:
@@ -327,7 +318,6 @@ class Overview:
     unsettled: Sequence[tuple[str, Incident]] = ()
     # The user is bound to a tenant, so sees no workers, encryption keys or alerts.
     is_bound: bool = False
-    is_partial: bool = False  # a node is unreachable, so some data is missing
 
     @property
     def tiles(self) -> Tiles:
@@ -347,7 +337,7 @@ class Overview:
             self.period.region_params(), self.digest, self.before,
             presentation.format_rate(self.tiles.delivered_per_minute),
             self.fenced, self.census, self.workers.alive_or_late_count, self.keyless,
-            sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
+            sorted(self.workers.unable_to_deliver_by_reason),
             self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
             [(worker.worker_id, worker.health) for worker in self.workers.rows],
@@ -364,66 +354,44 @@ def read_overview(
     sub = period.sub
     tenant = period.effective_tenant
     is_bound = g.actor.tenant is not None
-    reads = ops.statistics.QueryBatch(ctx, tenant)
-    all_node_reads = ops.statistics.QueryBatch(ctx) if tenant else reads
+    conn = ctx.conn
     # In the view of one tenant or subscription, skip missing encryption keys and the rows that
     # workers skip after a database error: the subscriptions' health shows both.
     is_filtered = bool(sub or tenant)
-    missing_keys = tuple if is_filtered else reads.add_query(read_missing_encryption_keys)
-    refused = tuple if is_filtered else reads.add_query(read_refused_row_groups)
-    alerts = tuple if is_bound else all_node_reads.add_query(read_open_alerts)
-    types = reads.add_query(sample_types, sub, tenant=tenant)
-    before: Callable[[], DeliveryMetrics] = DeliveryMetrics
+    missing_keys = () if is_filtered else read_missing_encryption_keys(conn)
+    refused = () if is_filtered else read_refused_row_groups(conn)
+    alerts = () if is_bound else read_open_alerts(conn)
+    read_figures = partial(read_counters_and_histograms, conn, sub=sub, tenant=tenant)
+    durations = DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME]
+    before = DeliveryMetrics()
     if period.vs:
-        earlier_window = ComparisonPeriod(period).window
-        before = reads.add_query(
-            read_counters_and_histograms,
-            earlier_window,
-            sub,
-            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
-            tenant=tenant,
-        )
-    recent = reads.add_query(
-        read_counters_and_histograms,
-        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now),
-        sub,
-        of=NO_DURATIONS_OR_DLQ_REASONS,
-        tenant=tenant,
+        before = read_figures(ComparisonPeriod(period).window, of=durations)
+    recent = read_figures(
+        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now), of=NO_DURATIONS_OR_DLQ_REASONS
     )
-    backlog = reads.add_query(read_backlog, sub, tenant=tenant)
-    fenced = reads.add_query(count_fenced_writes, sub, tenant=tenant)
-    survey = reads.add_query(survey_subscription_health, tenant=tenant, sub=sub)
     if figures is None:
-        figures = reads.add_query(
-            read_counters_and_histograms,
-            period.window,
-            sub,
-            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
-            tenant=tenant,
-        )()
-    unhealthy = ops.health.omit_paused_and_removed(ctx, survey())
+        figures = read_figures(period.window, of=durations)
+    unhealthy = survey_subscription_health(conn, tenant=tenant, sub=sub)
     counts = count_subscriptions(tenant, unhealthy, sub)
-    standing = backlog()
+    standing = read_backlog(conn, sub, tenant=tenant)
     unfiltered: list[Part] = [] if is_filtered else ["oldest_event"]
-    status = read_status(ctx, "workers", "holds", "routes", "sources", *unfiltered, tenant=tenant)
+    status = read_status(ctx, "workers", "holds", "routes", "sources", *unfiltered)
     verdict = Verdict(
         now=now,
         total=counts.total,
         paused=counts.paused,
         survey=unhealthy,
-        hosts=read_hosts(current_request_connection(), counts.ids_failing),
-        types=find_failing_types(types()),
-        has_delivered=recent().delivered > 0,
+        hosts=read_hosts(ctx.conn, counts.ids_failing),
+        types=find_failing_types(sample_types(ctx.conn, sub, tenant=tenant)),
+        has_delivered=recent.delivered > 0,
         is_sending=standing.in_flight > 0,
         has_deliveries_on_hold=standing.on_hold > 0,
         has_paused_deliveries=standing.paused > 0,
         has_backlog=standing.total > 0,
         oldest_due_at=standing.oldest_due_at,
         is_filtered=is_filtered,
-        is_partial=bool(fleet.sorted_omitted_node_names()),
-        lacks_key=bool(missing_keys()),
+        lacks_key=bool(missing_keys),
         is_bound=is_bound,
-        unreachable=() if is_bound else fleet.sorted_omitted_node_names(),
         status=status,
     )
     of_hosts = {id_ for ids in verdict.host_outages.values() for id_ in ids}
@@ -435,26 +403,25 @@ def read_overview(
         now=now,
         standing=standing,
         figures=figures,
-        before=before(),
+        before=before,
         verdict=verdict,
         unhealthy=others,
         names=subscription_names_by_id(
             {each.subscription_ids[0] for each in verdict.types}, with_tenants=not tenant
         ),
-        fenced=fenced(),
+        fenced=count_fenced_writes(ctx.conn, sub, tenant=tenant),
         workers=_summarize_workers(status),
         census=counts,
-        keyless=missing_keys(),
-        refused=refused(),
+        keyless=missing_keys,
+        refused=refused,
         alerts=summarize_alerts(
             each
-            for each in alerts()
+            for each in alerts
             if _is_in_view(each, period) and not _is_repetition(each, verdict, shown_ids)
         ),
         open_incidents=ops.incidents.count_open_incidents(ctx),
         unsettled=_paused_or_unreplayed_incidents(period, listed.values()),
         is_bound=is_bound,
-        is_partial=bool(fleet.sorted_omitted_node_names()),
     )
 
 
@@ -479,22 +446,15 @@ def _paused_or_unreplayed_incidents(
 
 
 def has_no_deliveries() -> bool:
-    """Return whether there are no deliveries at all. A node that is away may have some."""
+    """Return whether there are no deliveries at all."""
     newest = select(Delivery.id).order_by(Delivery.id.desc()).limit(1)
-    if db.session.scalar(newest) is not None:
-        return False
-    if not current_fleet():
-        return True
-    return not (
-        any(fleet.run_on_each_node(lambda: db.session.scalar(newest)))
-        or fleet.sorted_omitted_node_names()
-    )
+    return db.session.scalar(newest) is None
 
 
 def _summarize_workers(status: InstallationStatus) -> WorkerSummary:
     rows = [each for each in status.workers if _is_expected_to_run(each)]
-    last_beat = latest_time(each.beat_at for each in status.workers)
-    return WorkerSummary(rows, last_beat, status.unserved)
+    last_beat = max((each.beat_at for each in status.workers if each.beat_at), default=None)
+    return WorkerSummary(rows, last_beat)
 
 
 def count_subscriptions(
@@ -576,7 +536,6 @@ _PAGE_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.TRANSACTION_OLD: AlertLink(),
     AlertKind.TOKEN_EXPIRING: AlertLink("Settings", "settings.index"),
     **{kind: AlertLink("Sources", "sources.index") for kind in AlertKind if kind.is_about_source},
-    **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_fleet_node},
 }
 """The list page for each kind of alert. Pauses and holds have none: the verdict covers them."""
 

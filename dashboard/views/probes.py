@@ -1,7 +1,6 @@
 """Health checks for load balancers and uptime checkers, and metrics for Prometheus."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal, TypedDict
 
@@ -12,14 +11,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from sqlalchemy import func, select
 
-from fencepost import operations as ops
 from fencepost.dashboard.access import disclosure
 from fencepost.dashboard.auth import requires_no_login, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection, translating_db_errors
 from fencepost.dashboard.db.models import Delivery, db, delivery_state_in
-from fencepost.dashboard.db.pools import current_fleet, current_node
 from fencepost.dashboard.runtime import process_services
 from fencepost.deliveries.reasons import REASON_BY_CODE, reason_for_code
 from fencepost.deliveries.states import State
@@ -29,10 +25,8 @@ from fencepost.health import incidents
 from fencepost.health.alerts import MAX_DEAD_LETTERS_COUNTED
 from fencepost.health.routes import RouteName
 from fencepost.health.stoppage import Stoppage
-from fencepost.operations.fleet.nodes import read_health_of_nodes
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, MAX_READ_AGE_SECONDS, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
-from fencepost.store.fleet import Node
 from fencepost.store.health import diagnoses, notices
 from fencepost.store.health.alerts import count_recent_dead_letters
 from fencepost.store.health.status import DatabaseStatus
@@ -50,8 +44,6 @@ from fencepost.store.statistics.figures import (
 blueprint = Blueprint("health", __name__)
 
 LATENCY_METRICS_WINDOW: Final = timedelta(minutes=5)  # the time that latency percentiles cover
-# The label is not called "node", because Kubernetes setups already put that on every target.
-NODE_PROMETHEUS_LABEL: Final = "fleet_node"
 _LABEL_BY_PHASE: Final = {"paused": "held"}
 
 COUNTER_HELP_TEXTS: Final = {
@@ -67,15 +59,6 @@ COUNTER_HELP_TEXTS: Final = {
     "fenced": "Late writes refused by fencing.",
 }
 """The help text of each Prometheus counter, by its attribute of ``DeliveryMetrics``."""
-
-NODE_GAUGE_HELP_TEXTS: Final = {
-    "node_up": "1 if the node answered this scrape, otherwise 0.",
-    "node_copy_age_seconds": "Age of the node's copy of the configuration. Up to 10 s is normal.",
-    "node_slot_wal_bytes": "WAL that the owner keeps for the node's replication slot.",
-    "node_slot_lost": "1 if the node's replication slot is lost or missing, otherwise 0.",
-}
-"""Help texts of the gauges that only a fleet has."""
-
 
 SOURCE_GAUGE_HELP_TEXTS: Final = {
     "source_up": f"1 if a worker reads the source, last within {MAX_READ_AGE_SECONDS} seconds,"
@@ -123,7 +106,7 @@ def readyz() -> ProbeResult | tuple[Unready, Literal[503]]:
     """Check that the database is reachable and has the required schema."""
     try:
         with translating_db_errors():
-            fleet.run_with_failover(lambda: check_schema_compatible(current_request_connection()))
+            check_schema_compatible(current_request_connection())
     except FencepostError as error:
         return {"status": "unavailable", "reason": disclosure.disclosable_error_message(error)}, 503
     return {"status": "ok"}
@@ -141,12 +124,9 @@ def statusz() -> ProbeResult | tuple[Stopped, Literal[503]]:
 def _read_stoppage() -> Stoppage | None:
     try:
         with translating_db_errors():
-            found = fleet.run_on_each_node(
-                lambda: DatabaseStatus(current_request_connection()).stoppage
-            )
+            return DatabaseStatus(current_request_connection()).stoppage
     except FencepostError, psycopg.Error:
         return "database"
-    return "database" if fleet.sorted_omitted_node_names() else next(filter(None, found), None)
 
 
 @blueprint.get("/metrics")
@@ -163,82 +143,27 @@ class MetricsCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics. This takes tens of milliseconds of database time."""
-        scrapes = fleet.run_on_each_node(_read_node_metrics)
-        for of_each_node in zip(*(scrape.metrics for scrape in scrapes), strict=True):
-            yield _merge_node_samples(of_each_node)
+        conn = current_request_connection()
+        totals = read_all_time_counters(conn)
+        for name, description in COUNTER_HELP_TEXTS.items():
+            yield CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
+        status = DatabaseStatus(conn)
+        yield from _backlog_and_worker_gauges(status)
+        yield from _outage_gauges(status)
+        yield from _source_gauges(status)
         yield _certificate_expiry_gauge()
         yield _make_gauge(
             "tokens_expiring",
             "Operators' API tokens that are in use, and expire soon or just have.",
-            len(DatabaseStatus(current_request_connection()).expiring_tokens),
+            len(status.expiring_tokens),
         )
-        yield from _subscription_health_gauges(
-            ops.health.omit_paused_and_removed(
-                ctx, diagnoses.merge_health_surveys([each.survey for each in scrapes])
-            )
+        yield from _subscription_health_gauges(diagnoses.survey_subscription_health(conn))
+        yield _latency_percentile_gauge(
+            read_counters_and_histograms(conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now))
         )
-        yield _latency_percentile_gauge(DeliveryMetrics.sum_of(each.lately for each in scrapes))
         yield _make_gauge(
             "live_streams", "Open streams of this process.", process_services().hub.stream_count
         )
-        if current_fleet():
-            yield from _fleet_node_health_gauges(scrapes)
-
-
-@dataclass(frozen=True, slots=True)
-class _NodeScrapeResult:
-    """The metrics and status that one node reports in a scrape."""
-
-    node: Node | None
-    metrics: Sequence[Metric]
-    lately: DeliveryMetrics
-    survey: rules.UnhealthySubscriptions
-
-
-def _read_node_metrics() -> _NodeScrapeResult:
-    """Read the current node's metrics, labelled by node so that no counter drops in an outage."""
-    conn = current_request_connection()
-    node = current_node()
-    totals = read_all_time_counters(conn)
-    node_metrics: list[Metric] = [
-        CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
-        for name, description in COUNTER_HELP_TEXTS.items()
-    ]
-    status = DatabaseStatus(conn)
-    node_metrics += _backlog_and_worker_gauges(status)
-    node_metrics += _outage_gauges(status)
-    node_metrics += _source_gauges(status)
-    recent_figures = read_counters_and_histograms(
-        conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now)
-    )
-    survey = diagnoses.survey_subscription_health(conn)
-    if node:
-        for metric in node_metrics:
-            metric.samples = [
-                each._replace(labels=each.labels | {NODE_PROMETHEUS_LABEL: node.name})
-                for each in metric.samples
-            ]
-    return _NodeScrapeResult(node, node_metrics, recent_figures, survey)
-
-
-def _merge_node_samples(families: Sequence[Metric]) -> Metric:
-    families[0].samples = [sample for metric in families for sample in metric.samples]
-    return families[0]
-
-
-def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[Metric]:
-    nodes = read_health_of_nodes(ctx)
-    scraped = {each.node for each in scrapes}
-    statuses = {each.node.name: each.status for each in nodes if each.status}
-    slots = {each.node.name: each.slot for each in nodes if each.slot}
-    values: dict[str, dict[str, float | None]] = {
-        "node_up": {node.name: node in scraped for node in current_fleet()},
-        "node_copy_age_seconds": {name: each.mark_age for name, each in statuses.items()},
-        "node_slot_wal_bytes": {name: each.wal_bytes for name, each in slots.items()},
-        "node_slot_lost": {name: each.is_lost for name, each in slots.items()},
-    }
-    for name, description in NODE_GAUGE_HELP_TEXTS.items():
-        yield _make_labelled_gauge(name, description, NODE_PROMETHEUS_LABEL, values[name])
 
 
 def _outage_gauges(status: DatabaseStatus) -> Iterator[Metric]:
@@ -281,12 +206,11 @@ def _make_gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 
 
 def _make_labelled_gauge(
-    name: str, description: str, label: str, values: Mapping[Any, float | None]
+    name: str, description: str, label: str, values: Mapping[Any, float]
 ) -> GaugeMetricFamily:
     family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[label])
     for key, value in values.items():
-        if value is not None:
-            family.add_metric([str(key)], value)
+        family.add_metric([str(key)], value)
     return family
 
 
@@ -348,7 +272,6 @@ def _backlog_and_worker_gauges(status: DatabaseStatus) -> Iterator[Metric]:
 
 
 def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
-    """Count subscriptions by health across all nodes, since one can have deliveries on several."""
     totals = diagnoses.count_total_and_paused(current_request_connection())
     counts = survey.counts_by_health_and_reason()
     healths = {health: counts.pop(health, 0) for health in incidents.HealthStatus}
@@ -387,7 +310,6 @@ def _count_dead_letters() -> int:
 
 
 def _latency_percentile_gauge(recent_figures: DeliveryMetrics) -> Metric:
-    """Return percentiles across all nodes, which PromQL could not derive from per-node values."""
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",
         "How long deliveries spent in each segment, over the last five minutes.",

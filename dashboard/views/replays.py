@@ -1,7 +1,7 @@
 """``/replays``: drafting, confirming and following a bulk replay or a backfill."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -92,12 +92,11 @@ def _read_list_context() -> dict[str, Any]:
 def draft() -> BaseResponse:
     """Draft a bulk replay and ask for confirmation."""
     scope = read_bulk_action_scope(request.form)
-    is_our_form = "choose" in request.form
-    if is_our_form and scope.id:
+    if scope.id:
         return redirect(replay_choice.draft_choice_of_selection(scope), 303)
-    if is_our_form and scope.is_sorted_by_dlq_time and not scope.discarded:
+    if scope.is_sorted_by_dlq_time and not scope.discarded:
         return redirect(replay_choice.draft_choice_of_list(scope), 303)
-    return bulk_pages.redirect_to_draft(ops.bulk.draft_replay(ctx, scope, may_leave_out=True))
+    return bulk_pages.redirect_to_draft(ops.bulk.draft_replay(ctx, scope))
 
 
 @blueprint.route("/replays/new", methods=["GET", "POST"])
@@ -111,39 +110,7 @@ def new() -> BaseResponse:
     scope = DeliveryFilter(
         sub=list_filter.sub[:1], tenant=list_filter.tenant, type=list_filter.type
     )
-    return _ask_period_then_draft_replay(
-        # ``until`` limits when a delivery was created, not when it failed, because retries
-        # continue after an outage ends.
-        lambda since, until: ops.bulk.draft_replay(
-            ctx, replace(scope, until=until), failed_since=since, may_leave_out=True
-        ),
-        scope,
-        "dead",
-    )
-
-
-@blueprint.route("/subscriptions/<subscription_id>/backfill", methods=["GET", "POST"])
-@also_in_portal
-@requires_role("operator")
-def backfill(subscription_id: str) -> BaseResponse:
-    """Ask for a period, then count the events that a subscription was never sent in it."""
-    sub = get_subscription(ctx.conn, names.parse_path_id(subscription_id, "subscription"))
-    return _ask_period_then_draft_replay(
-        lambda since, until: ops.bulk.draft_backfill(
-            ctx, sub.id, since, until or g.now, may_leave_out=True
-        ),
-        DeliveryFilter(sub=(sub.id,)),
-        "unsent",
-    )
-
-
-def _ask_period_then_draft_replay(
-    make_single_draft: Callable[[datetime, datetime | None], Replay],
-    scope: DeliveryFilter,
-    kind: str,
-) -> BaseResponse:
-    """Our forms send ``choose``. A program's POST without it gets one draft, as it always did."""
-    context = _period_form_context(scope, request.values.getlist("choose") or [kind])
+    context = _period_form_context(scope, replay_choice.read_kinds_to_count())
     if request.method != "POST":
         return render_page_or_fragment("replays/new.html", **context)
     try:
@@ -154,8 +121,6 @@ def _ask_period_then_draft_replay(
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment("replays/new.html", status=422, faults=faults, **context)
-    if since and "choose" not in request.form:
-        return bulk_pages.redirect_to_draft(make_single_draft(since, until))
     return redirect(
         replay_choice.draft_choice_of_period(replace(scope, since=since, until=until)), 303
     )
@@ -175,11 +140,10 @@ def _read_submitted_time_range(scope: DeliveryFilter) -> tuple[datetime | None, 
         tenant = next(iter(scope.tenant), None)
         first, last = window.read_time_range(form, sub=sub, tenant=tenant)
     else:
-        first = form.get("exact") or form.get("since", "")
+        first = form.get("since", "")
         last = form.get("to", "")
     try:
-        is_any_time = not first and "choose" in form
-        since = None if is_any_time else bulk.parse_past_time(ctx.conn, "from", first)
+        since = bulk.parse_past_time(ctx.conn, "from", first) if first else None
     except InvalidInputError:
         raise InvalidInputError("from", "From must be a date and time in the past.") from None
     until = (
@@ -269,7 +233,6 @@ def redraft(replay_id: str) -> BaseResponse:
         ctx,
         names.parse_path_id(replay_id, "replay"),
         without_delivered=request.form.get("without") == "delivered",
-        may_leave_out=True,
     )
     return bulk_pages.redirect_to_draft(replay)
 
@@ -307,7 +270,7 @@ def _render_replay_page(
     names = subscription_names_by_id(set(counts), with_tenants=True)
     healths = ops.health.read_subscription_health(ctx, list(names))
 
-    streaks = ops.statistics.query_nodes_and_merge(ctx, read_failure_streaks, list(names))
+    streaks = read_failure_streaks(ctx.conn, list(names))
     # A hold can hide an open incident from a subscription's health.
     failing = {id_ for id_, each in streaks.items() if each.failing_since}
     failing |= {id_ for id_, each in healths.items() if each.health is HealthStatus.FAILING}

@@ -4,7 +4,6 @@ from flask import Blueprint, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.auth import requires_role
-from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.search import list_meanings, search_everything, url_of
 from fencepost.deliveries.filters import MAX_SEARCH_TEXT_LENGTH, DeliveryFilter
 
@@ -21,11 +20,8 @@ def index() -> BaseResponse:
     text = " ".join("".join(each if each.isprintable() else " " for each in pasted).split())
     results = search_everything(text)
     hits = results.hits
-    may_be_on_away_node = ctx.unreachable_node_names and not any(
-        hit.id in text for hit in results.exact
-    )
     start = request.args.get("start") or None
-    is_partial = start or results.next_event or results.has_more_names or may_be_on_away_node
+    is_partial = start or results.next_event or results.has_more_names
     q = text[:MAX_SEARCH_TEXT_LENGTH] or None
     if len(hits) == 1 and not (results.types or is_partial):
         (hit,) = hits

@@ -32,12 +32,11 @@ from fencepost.dashboard.runtime import (
 from fencepost.dashboard.security import csrf_failure_response
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.errors import (
-    error_page_response,
     portal_logged_out_page,
     safe_redirect_path,
 )
 from fencepost.deliveries.retry import escape_and_truncate
-from fencepost.errors import ForbiddenError, NodeUnreachableError
+from fencepost.errors import ForbiddenError
 from fencepost.models import User
 from fencepost.settings import Settings
 from fencepost.store.access import logins
@@ -47,10 +46,6 @@ log = logging.getLogger(__name__)
 blueprint = Blueprint("session", __name__)
 
 _WRONG_LOGIN_MESSAGE: Final = "The name or the password is wrong."
-_LOGOUT_FAILED_MESSAGE: Final = (
-    "This browser has forgotten your login, but the session could not be ended on the server."
-    " It stays valid until it expires."
-)
 _MAX_NEXT_URL_BYTES: Final = 1500  # the URL to open after single sign-on must fit into a cookie
 
 
@@ -101,7 +96,6 @@ def start_sso() -> BaseResponse:
     next_url = _url_after_login()
     if auth.actor_from_session() is not None:
         return redirect(next_url, 303)
-    ctx.switch_to_owner_node()
     from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     try:
@@ -124,7 +118,6 @@ def finish_sso() -> BaseResponse:
     pending = cookies.pending_sso_logins()
     state = request.args.get("state", "")
     if state in pending:
-        ctx.switch_to_owner_node()
         response = _redeem_sso_code(settings, state, *pending.pop(state))
         cookies.store_pending_sso_logins(response, pending)
         return response
@@ -176,12 +169,7 @@ def log_in_by_link(token: str) -> BaseResponse:
 def logout() -> BaseResponse:
     """End the session."""
     response = make_response(redirect(url_for("session.login_form"), 303))
-    try:
-        ops.logins.log_out(ctx, cookies.read_browser())
-    except NodeUnreachableError as error:
-        response = error_page_response(
-            503, f"{_LOGOUT_FAILED_MESSAGE} {error}", for_customers=_LOGOUT_FAILED_MESSAGE
-        )
+    ops.logins.log_out(ctx, cookies.read_browser())
     cookies.delete_session_cookies(response)
     return response
 

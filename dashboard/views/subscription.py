@@ -17,7 +17,7 @@ from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.charts.tiles import Tiles
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request
-from fencepost.dashboard.ui import actions, picker
+from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.event_log import load_log_template_context
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
 from fencepost.dashboard.ui.htmx import (
@@ -29,7 +29,6 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import (
-    parse_event_and_switch_node,
     parse_path_id,
     read_enum_query_param,
 )
@@ -46,7 +45,7 @@ from fencepost.dashboard.ui.revealing import (
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.ui.scope import read_scope
-from fencepost.dashboard.views.subscriptions import blueprint, fill_in_missing_health
+from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import Whose
@@ -57,7 +56,6 @@ from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
 from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Delivery, Subscription
-from fencepost.operations.fleet.health import find_unreachable_tenants
 from fencepost.stats.figures import HOUR, DeliveryMetrics, TimeWindow
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import (
@@ -66,9 +64,9 @@ from fencepost.store.configuration.secrets import (
     read_old_secrets_expiry,
 )
 from fencepost.store.configuration.tenants import get_tenant
+from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
-from fencepost.store.history.events import get_event
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.sending.workers import read_endpoint_slowdowns
@@ -146,12 +144,10 @@ def charts_region(subscription_id: str) -> Response:
     id_ = page_context["id"]
     period = page_context["period"]
     subscription = subscriptions.get_subscription(ctx.conn, id_, with_removed=True)
-    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add_query(
-        read_rollup_checksum, period.step_aligned_window, id_, tenant=period.effective_tenant
-    )()
-    standing = ops.statistics.QueryBatch(ctx).add_query(
-        backlog.read_backlog, id_, tenant=g.actor.tenant
-    )()
+    checksum = read_rollup_checksum(
+        ctx.conn, period.step_aligned_window, id_, tenant=period.effective_tenant
+    )
+    standing = backlog.read_backlog(ctx.conn, id_, tenant=g.actor.tenant)
     charts = PeriodCharts(period)
     version = (
         checksum,
@@ -167,7 +163,6 @@ def charts_region(subscription_id: str) -> Response:
         subscription=subscription,
         charts=charts,
         tiles=_build_tiles(charts, period, subscription, standing),
-        away=find_unreachable_tenants(ctx, [subscription.tenant]).get(subscription.tenant),
         **page_context,
     )
 
@@ -222,26 +217,19 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = ctx.conn
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
-    reads = ops.statistics.QueryBatch(ctx)
     tenant = subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != TENANT_WILDCARD else None
-    healths = reads.add_query(endpoints.read_subscription_health, [id_])
-    streaks = reads.add_query(endpoints.read_failure_streaks, [id_])
-    slowdowns = reads.add_query(read_endpoint_slowdowns, [id_])
-    failures = reads.add_query(endpoints.read_last_failures, [id_])
-    types = reads.add_query(sample_types, id_, tenant=g.actor.tenant)
-    current_backlog = reads.add_query(
-        backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
-    )()
-    health = fill_in_missing_health(healths(), [id_])[id_]
-    slowdown = slowdowns().get(id_)
+    health = endpoints.read_subscription_health(conn, [id_])[id_]
+    slowdown = read_endpoint_slowdowns(conn, [id_]).get(id_)
+    failures = endpoints.read_last_failures(conn, [id_])
+    current_backlog = backlog.read_backlog(
+        conn, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
+    )
     diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
     is_limited = _is_delayed_by_limits(subscription, owner, current_backlog.oldest_due_at)
     backlog_in_words = ""
     if slowdown or is_limited:
-        trend = ops.statistics.query_nodes_and_merge(
-            ctx, read_backlog_trend, id_, tenant=g.actor.tenant
-        )
+        trend = read_backlog_trend(ctx.conn, id_, tenant=g.actor.tenant)
         backlog_in_words = trend.size_and_trend_sentence
     whole_url = endpoint_url_if_admin(id_)
     has_key_pair = subscription.signature_scheme == "ed25519"
@@ -250,25 +238,24 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "owner": owner,
         "is_limited": is_limited,
         "health": health,
-        "last_success_at": streaks()[id_].last_success_at,
+        "last_success_at": endpoints.read_failure_streaks(conn, [id_])[id_].last_success_at,
         "slowdown": slowdown,
         "backlog_in_words": backlog_in_words,
         "whole_url": whole_url,
         "url_warnings": url_warnings(whole_url),
         "stop_text": describe_stop(subscription, health.paused_at),
-        "away": find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,
         "failure": read_last_subscription_failure(
             id_, diagnosis.whose if diagnosis else Whose.THEIRS
         ),
-        "last_error": next((each.error for each in failures().values()), None),
-        "failing_types": find_failing_types(types()),
+        "last_error": next((each.error for each in failures.values()), None),
+        "failing_types": find_failing_types(sample_types(conn, id_, tenant=g.actor.tenant)),
         "standing": current_backlog,
         "release": _read_fixable_wait_reason(subscription),
         "public_keys": list_public_keys(conn, id_) if has_key_pair else [],
         "strip": compute_retry_schedule(subscription),
-        "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
+        "unknown_types": unknown_event_type_warnings(conn, subscription.event_types),
         "success": read_success_charts([id_])[id_] if is_portal_request() else None,
         "overlap_end": read_old_secrets_expiry(conn, id_),
         "actions": actions.buttons_for_subscription(
@@ -287,10 +274,7 @@ def _is_delayed_by_limits(
         each.rate_limit_per_second or each.max_in_flight
         for each in (subscription, owner or subscription)
     )
-    if not has_limits:
-        return False
-    reads = ops.statistics.QueryBatch(ctx, subscription.tenant)
-    return reads.add_query(is_any_worker_alive)()
+    return has_limits and is_any_worker_alive(ctx.conn)
 
 
 def _read_fixable_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
@@ -325,13 +309,11 @@ def read_detail_tab_context(
         ).rows
         return context | {"rows": rows, "drawn": DeliveryListRows(rows)}
     window = TimeWindow(ANY_TIME, g.now + HOUR) if period.is_automatic else period.window
-    samples = ops.statistics.make_node_query_runner(ctx)(
-        lambda node: endpoints.count_by_http_status(node, id_, window)
-    )
-    sizes = [sum(each.count for each in sample) for sample in samples]
+    answers = endpoints.count_by_http_status(ctx.conn, id_, window)
+    size = sum(each.count for each in answers)
     return context | {
-        "answers": endpoints.HttpStatusCount.merge_from_nodes(samples),
-        "newest": sum(sizes) if endpoints.HTTP_STATUS_SAMPLE_SIZE in sizes else None,
+        "answers": answers,
+        "newest": size if size == endpoints.HTTP_STATUS_SAMPLE_SIZE else None,
     }
 
 
@@ -349,9 +331,7 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
-    node = ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))
-    with ctx.using_node(node):
-        details = read_detailed_delivery(ctx.conn, waiting.id, limit=2)
+    details = read_detailed_delivery(ctx.conn, waiting.id, limit=2)
     for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
         if row.state == Fact.RELEASED and reason in customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON:
@@ -413,10 +393,8 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the response to a test event. The page polls until there is one."""
     sub = subscriptions.get_subscription(ctx.conn, parse_path_id(subscription_id, "subscription"))
-    id_ = parse_event_and_switch_node(event_id)
-    conn = ctx.conn
-    event = get_event(conn, id_)
-    rows = deliveries.list_event_deliveries(conn, event.id)
+    event = ops.deliveries.get_event(ctx, parse_path_id(event_id, "event"))
+    rows = deliveries.list_event_deliveries(ctx.conn, event.id)
     delivery = next((row for row in rows if row.subscription_id == sub.id), None)
     if delivery is None and event.only_subscription_id != sub.id:
         raise NotFoundError("This endpoint has no such test.")

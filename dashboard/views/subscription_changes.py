@@ -150,9 +150,7 @@ def _render_action_confirmation(
     if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     subscription = subscriptions.get_subscription(ctx.conn, id_)
-    current_backlog = ops.statistics.query_nodes_and_merge(
-        ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
-    )
+    current_backlog = backlog.read_backlog(ctx.conn, id_, tenant=g.actor.tenant, counts_dead=False)
     waiting = None
     if name == "resume":
         waiting = ops.pauses.count_paused_by_subscription(ctx, subscription, until)

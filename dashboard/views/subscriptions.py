@@ -1,9 +1,8 @@
 """``/subscriptions``: the operators' list of subscriptions, and the portal's list of endpoints."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
-from uuid import UUID
 
 from flask import Blueprint, Response, g, request, url_for
 
@@ -108,13 +107,11 @@ def _portal_list_context() -> dict[str, Any]:
     """Load the template context for the portal's list of endpoints."""
     page, links = _paginate_subscriptions(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    statuses = fill_in_missing_health(
-        ops.statistics.query_nodes_and_merge(ctx, endpoints.read_subscription_health, ids), ids
-    )
+    statuses = endpoints.read_subscription_health(ctx.conn, ids)
     healths = ops.health.read_subscription_health(ctx, ids)
     success = read_success_charts(ids)
     lacks = ops.accounts.count_lacking_deliveries(
-        ctx, ids, g.actor.tenant, maximum=backlog.COUNT_CAP_PER_SUBSCRIPTION
+        ctx, ids, maximum=backlog.COUNT_CAP_PER_SUBSCRIPTION
     )
     is_paused = any(each.tenant_paused_at for each in statuses.values())
     return links | {
@@ -126,16 +123,6 @@ def _portal_list_context() -> dict[str, Any]:
         "paused_reason": is_paused and get_tenant(ctx.conn, g.actor.tenant).pause_explanation,
         "why_full": ops.subscriptions.message_if_at_endpoint_limit(ctx),
     }
-
-
-def fill_in_missing_health(
-    healths: Mapping[UUID, endpoints.SubscriptionHealth], ids: Sequence[UUID]
-) -> Mapping[UUID, endpoints.SubscriptionHealth]:
-    """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
-    missing = [id_ for id_ in ids if id_ not in healths]
-    if not missing:
-        return healths
-    return {**healths, **endpoints.read_subscription_health(ctx.conn, missing)}
 
 
 def _paginate_subscriptions(

@@ -37,15 +37,13 @@ from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_sta
 from fencepost.dashboard.ui.subscription_form import field_text_to_api_value
 from fencepost.dashboard.ui.subscription_table import read_subscription_table
 from fencepost.deliveries import filters
-from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import Page
-from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
+from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import tenants
-from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics import backlog, endpoints
@@ -103,9 +101,7 @@ def index() -> Response:
         ]
     owners = _tenants_by_subscription_id(Subscription.tenant.in_([row.id for row in rows]))
     streaks: dict[str, list[endpoints.FailureStreak]] = {row.id: [] for row in rows}
-    for id_, streak in ops.statistics.query_nodes_and_merge(
-        ctx, endpoints.read_failure_streaks, owners
-    ).items():
+    for id_, streak in endpoints.read_failure_streaks(ctx.conn, owners).items():
         streaks[owners[id_]].append(streak)
     return render_list_and_push_url(
         "tenants/list.html",
@@ -117,7 +113,6 @@ def index() -> Response:
         waiting=waiting,
         streaks=streaks,
         healths=healths,
-        away=sorted(ctx.unreachable_node_names),
         next=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
         prev=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
     )
@@ -146,9 +141,7 @@ def _count_due_deliveries() -> Counter[str]:
     """Count the due deliveries of each tenant's own subscriptions."""
     counts = {
         each.id: each.count
-        for each in ops.statistics.query_nodes_and_merge(
-            ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
-        )
+        for each in backlog.count_due_by_subscription(ctx.conn, tenant=g.actor.tenant)
     }
     waiting: Counter[str] = Counter()
     for id_, tenant in _tenants_by_subscription_id(
@@ -187,23 +180,17 @@ def refresh_page(tenant: str) -> Response:
 def _read_tenant_page_context(id_: str) -> dict[str, Any]:
     tenant = ops.tenants.read_tenant(ctx, id_)
     period = replace(read_period(tenant=id_), sub=None)
-    # Query all nodes, not just the one that has the tenant's events: while that node is down, this
-    # page must still load, so that an operator can pause the tenant.
-    reads = ops.statistics.QueryBatch(ctx)
-    current_backlog = reads.add_query(backlog.read_backlog, tenant=id_)()
+    current_backlog = backlog.read_backlog(ctx.conn, tenant=id_)
     dlq_filter = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
-    try:
-        grouped = ops.dead_letters.group_by_subscription(
-            ctx, dlq_filter, maximum=_MAX_SUBSCRIPTIONS_SHOWN
-        )
-    except NodeUnreachableError:
-        grouped = DeadGroups(())
+    grouped = ops.dead_letters.group_by_subscription(
+        ctx, dlq_filter, maximum=_MAX_SUBSCRIPTIONS_SHOWN
+    )
     table = read_subscription_table(period, limit=_MAX_SUBSCRIPTIONS_SHOWN)
     return {
         "tenant": tenant,
         "period": period,
         # Of these figures, the page shows only ``last_success_at`` and ``failing_since``.
-        "activity": reads.add_query(tenants.read_health_and_erasure, tenant, current_backlog)(),
+        "activity": tenants.read_health_and_erasure(ctx.conn, tenant, current_backlog),
         "diagnosis": ops.health.read_tenant_health(ctx, [tenant]).get(id_),
         "standing": current_backlog,
         "table": table,
@@ -214,9 +201,6 @@ def _read_tenant_page_context(id_: str) -> dict[str, Any]:
             grouped, (), dlq_filter, before=read_displayed_group_hashes()
         ),
         "actions": actions.buttons_for_tenant(tenant, g.actor),
-        "is_away": tenant.node in ctx.unreachable_node_names,
-        # A bound user sees no moves, because ``tenant.node`` is hidden from them.
-        "moves": list_unfinished_moves(current_request_connection(), id_) if tenant.node else (),
     }
 
 

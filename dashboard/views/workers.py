@@ -1,7 +1,6 @@
 """``/workers``: worker health, leases and fenced writes."""
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from flask import Blueprint, Response
@@ -9,7 +8,6 @@ from flask import Blueprint, Response
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
@@ -39,16 +37,9 @@ def refresh_tables() -> Response:
 
 def _read_workers_page_context() -> Mapping[str, Any]:
     status = read_status(ctx, "workers")
-    mismatches = ctx.run_on_each_node(
-        partial(find_settings_mismatches, conventions=ctx.settings.conventions)
-    )
     return {
-        "unlike": {
-            id_: names for node_mismatches in mismatches for id_, names in node_mismatches.items()
-        },
+        "unlike": find_settings_mismatches(ctx.conn, conventions=ctx.settings.conventions),
         "rows": status.workers,
         "fenced": ops.workers.list_newest_fenced_writes(ctx),
-        "unserved": status.unserved,
         "is_any_running": bool(status.running_workers),
-        "in_fleet": bool(current_fleet()),
     }

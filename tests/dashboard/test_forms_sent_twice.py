@@ -33,7 +33,7 @@ def test_resubmitted_form_is_rejected(admin, post, records):
 
 
 def test_token_create_rejects_the_name_of_a_recently_created_token(environ, db_url, records):
-    fencepost, create = Commands(environ, db_url), ("token", "create", "ci", "--role", "viewer")
+    fencepost, create = Commands(environ, db_url), ("token", "add", "ci", "--role", "viewer")
     fencepost.run(*create)
     assert "another name" in fencepost.run(*create, status=2).stderr
     records.conn.execute(

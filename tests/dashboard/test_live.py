@@ -71,7 +71,7 @@ def test_stream_ends_when_its_session_ends(hub: StreamHub, records: Records) -> 
         logins.log_out(records.conn, cookies[0])
     records.conn.execute("UPDATE webhook_users SET disabled_at = now() WHERE name = 'is disabled'")
     records.conn.execute(
-        "UPDATE webhook_sessions SET last_seen_at = last_seen_at - %s WHERE token_hash = %s",
+        "UPDATE webhook_sessions SET last_seen_at = last_seen_at - %s WHERE credential_hash = %s",
         (logins.SESSION_IDLE_TIMEOUT + timedelta(seconds=1), logins.hash_session_token(cookies[2])),
     )
     for viewer in viewers:

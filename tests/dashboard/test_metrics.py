@@ -9,7 +9,6 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.views.probes import SOURCE_GAUGE_HELP_TEXTS
 from fencepost.health.alerts import RULE_BY_ALERT_KIND, AlertKind
 from fencepost.health.diagnosis import WAIT_PROBLEM_THRESHOLD
-from fencepost.store.fleet.nodes import REPLICATION_LAG_WARN_SECONDS
 from fencepost.store.history.retention import FAR_BEHIND
 from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_rollup_progress
 from fencepost.worker import metrics as worker_metrics
@@ -77,8 +76,7 @@ def test_alert_rules_use_only_exported_metrics(viewer: FlaskClient) -> None:
     names |= {
         f"fencepost_{name}" for name in SOURCE_GAUGE_HELP_TEXTS
     }  # without a source, they have no line
-    for_any, _ = RULES.split("name: fencepost-fleet")
-    assert set(re.findall(r"fencepost_[a-z_]+", for_any)) <= names
+    assert set(re.findall(r"fencepost_[a-z_]+", RULES)) <= names
 
 
 @pytest.mark.parametrize("alert", re.findall(r"- alert: (\w+)", RULES))
@@ -95,7 +93,6 @@ def test_every_alert_rule_is_in_the_monitoring_guide(alert: str) -> None:
         ("source_lag_seconds", RULE_BY_ALERT_KIND[AlertKind.SOURCE_BEHIND].least),
         ("outbox_oldest_seconds", WAIT_PROBLEM_THRESHOLD.total_seconds()),
         ("retention_behind_seconds", FAR_BEHIND.total_seconds()),
-        ("node_copy_age_seconds", REPLICATION_LAG_WARN_SECONDS),
     ],
 )
 def test_bundled_rules_use_the_thresholds_of_doctor_and_alerts(metric, threshold) -> None:

@@ -299,7 +299,7 @@ def test_resumed_endpoint_gets_no_failing_mail_before_a_new_failure(api, records
 def test_a_backfill_says_that_the_filter_may_leave_events_out(operator, post, records):
     publish(records, 2)
     sub = records.subscription(tenant="acme", filter="payload.total > 100").id
-    draft = post(operator, f"/subscriptions/{sub}/backfill", since="-1h").location
+    draft = post(operator, "/replays/new", sub=sub, choose="unsent", since="-1h").location
     assert button(operator.get(draft).text, "start").label == "Replay up to 2"
 
 

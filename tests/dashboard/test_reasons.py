@@ -120,24 +120,7 @@ def wait(records, sub):
     records.deliveries(sub.id)
 
 
-def lack_edit(records, sub):
-    """Fake a node whose copy lacks an edit. tests/fleet/test_health.py has a real node."""
-    records.deliveries(sub.id)
-    records.conn.execute(
-        "CREATE OR REPLACE VIEW webhook_tenants_behind AS"
-        f" SELECT id::text AS tenant FROM webhook_tenants WHERE id = '{sub.tenant}'"
-    )
-
-
-def need_newer_worker(records, sub):
-    records.deliveries(sub.id)
-    query = "UPDATE webhook_subscriptions SET needs_revision = '9999' WHERE id = %s"
-    records.conn.execute(query, (sub.id,))
-
-
 WAITS = {
-    "workers_too_old": need_newer_worker,
-    "node_behind": lack_edit,
     "busy": wait,
     "order": wait,
     "limited": wait,
@@ -146,9 +129,6 @@ WAITS = {
     "crash_suspect": lambda records, sub: records.deliveries(sub.id, lane=2),
     "fan_out": lambda records, sub: records.value(
         "SELECT webhook_publish('invoice.paid', '{}', tenant => %s)", sub.tenant
-    ),
-    "moving": lambda records, sub: records.conn.execute(
-        "INSERT INTO webhook_residents (tenant, state) VALUES (%s, 'leaving')", (sub.tenant,)
     ),
     "paused": lambda records, sub: subscriptions.pause_subscription(
         records.conn, sub.id, reason=None, actor="test"

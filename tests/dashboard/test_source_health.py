@@ -6,7 +6,7 @@ from fencepost.health.alerts import find_source_breaches
 from fencepost.store.relay.sources import get_source
 from support.factories import stop_time
 
-# The lease is renewed and no problem is stored, which is all that a worker of 0.5.0 may report.
+# The lease is renewed and no problem is stored, so only the figures can tell of one.
 REPORT = """
     INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema, keep_seconds,
                                  worker_id, lease_expires_at, backlog, lag_seconds, read_at)

@@ -142,8 +142,7 @@ def page_paths(records: Records) -> PagePaths:
         "mail.index": ["/settings/mail"],
         "mail.show_test": [f"/settings/mail/{test_mail}"],
         "replays.index": ["/replays"],
-        "replays.new": ["/replays/new"],
-        "replays.backfill": [f"/subscriptions/{sub.id}/backfill"],
+        "replays.new": ["/replays/new", f"/replays/new?sub={sub.id}&choose=unsent"],
         "replays.show": [
             *(f"/replays/{each.id}" for each in (draft, nothing, running, cancelled)),
             f"/replays/{draft.id}?choose=dead",
@@ -174,7 +173,6 @@ def page_paths(records: Records) -> PagePaths:
         "sources.index": ["/sources"],
         "sources.show": ["/sources/billing", f"/sources/{FAILING_SOURCE}"],
         "sources.confirm_discard": ["/sources/billing/discard"],
-        "nodes.index": ["/nodes"],
         "audit.index": ["/audit"],
     }  # fmt: skip
 
@@ -257,8 +255,7 @@ def portal_page_paths(records: Records) -> PagePaths:
         "deliveries.show_attempt": [f"/deliveries/{sent}/attempts/2"],
         "deliveries.confirm_action": [f"/deliveries/{sent}/confirm/replay"],
         "replays.index": ["/replays"],
-        "replays.new": ["/replays/new"],
-        "replays.backfill": [f"{shown}/backfill"],
+        "replays.new": ["/replays/new", f"/replays/new?sub={sub}&choose=unsent"],
         "replays.show": [f"/replays/{each.id}" for each in (draft, running)],
         "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
         "docs.index": ["/docs", "/docs?type=invoice.paid"],
@@ -303,7 +300,6 @@ def pages(app: Flask, *, in_portal: bool = False) -> list[Rule]:
         and not rule.rule.startswith(("/_f/", "/api/"))
         and rule.endpoint not in NO_PAGES
         and (in_portal or not is_portal_only_view(app.view_functions[rule.endpoint]))
-        and rule.endpoint != ("deliveries.index" if in_portal else "events.index")
     ]
 
 

@@ -514,7 +514,7 @@ class People:
 
     def _replay_on_page(self, person, endpoint, kind, since=""):
         """Choose one kind in the dialog "Replay…", press its button, and return its label."""
-        form = _form_for(person.read(f"/subscriptions/{endpoint.id}/backfill"), "/replays/new")
+        form = _form_for(person.read(f"/replays/new?sub={endpoint.id}"), "/replays/new")
         form.fields = {"csrf_token": form.fields["csrf_token"], "since": since}
         url, is_done = person.submit(form, sub=endpoint.id, choose=kind)
         require(is_done, "a button works", "Count")

@@ -145,7 +145,7 @@ def test_no_page_shows_or_links_to_anything_internal(make_app, records):
             assert answer.status_code == 200, path
             assert_nothing_internal(answer.text, INSIDE, "web-1")
             wanted += map(html.unescape, re.findall(r'(?:href|hx-get)="(/[^"#]*)', answer.text))
-    for path in (f"{HOME}/1", "/portal/workers", "/portal/deliveries?sub=1"):
+    for path in (f"{HOME}/1", "/portal/workers", "/portal/events?sub=1"):
         assert_nothing_internal(client.get(path).text, INSIDE)
 
 

@@ -204,20 +204,20 @@ def test_response_from_a_private_network_is_hidden_from_the_customer(
     assert "intranet" in read(portal_client(allowing, records), path)
 
 
-def test_addresses_of_the_former_list_lead_to_the_log_with_their_filters(guest, records, sub):
+def test_the_log_applies_its_tab_and_its_filters(guest, records, sub):
     (failed, cancelled), (pending, delivered) = records.dead(sub, 2), records.deliveries(sub, 2)
     records.discard(cancelled)
     records.send(delivered, 200)
     for query, id_ in (
-        ("status=failed", failed),
-        ("status=pending&from=-1d", pending),
-        (f"status=delivered&sub={sub}", delivered),
+        ("show=failed", failed),
+        ("show=pending&from=-1d", pending),
+        (f"show=delivered&sub={sub}", delivered),
         (f"q={cancelled}&worker=worker-b", cancelled),
     ):
-        page = guest.get(f"/portal/deliveries?{query}", follow_redirects=True).text
+        page = guest.get(f"/portal/events?{query}").text
         assert re.findall(r'id="line-([^"]+)', page) == [str(id_)]
         assert "state=" not in page
-    assert guest.get("/portal/deliveries?status=lost").status_code == 422
+    assert guest.get("/portal/events?show=lost").status_code == 422
 
 
 def test_double_click_replays_once_and_discarded_deliveries_get_409(guest, records, sub):

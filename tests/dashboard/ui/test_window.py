@@ -186,7 +186,7 @@ def test_since_last_success_finds_the_outage_after_the_receiver_recovers(
     assert start_of(viewer, f"/deliveries?sub={sub}") == waiting
     assert start_of(viewer, "/deliveries?tenant=acme") == waiting
     assert start_of(viewer, f"/subscriptions/{sub}?") == waiting
-    assert start_of(portal_client(app, records), "/portal/deliveries?") == waiting
+    assert start_of(portal_client(app, records), "/portal/events?") == waiting
 
 
 def test_since_last_success_includes_the_backlog_of_that_time(
@@ -216,8 +216,8 @@ def test_since_last_success_needs_one_accessible_subscription_or_tenant(
     records.dead(theirs, 1)
     records.subscription(tenant="acme")
     customer = portal_client(app, records)
-    assert customer.get(f"/portal/deliveries?sub={theirs}&from=last-success").status_code == 404
-    assert "No delivery has failed" in customer.get("/portal/deliveries?from=last-success").text
+    assert customer.get(f"/portal/events?sub={theirs}&from=last-success").status_code == 404
+    assert "No delivery has failed" in customer.get("/portal/events?from=last-success").text
 
 
 # Error pages

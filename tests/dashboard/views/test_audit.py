@@ -27,6 +27,7 @@ def test_audit_page_shows_bulk_filters_reasons_and_target_names(
     sub = records.subscription("bills")
     records.dead(sub.id, 1)
     draft = post(operator, "/replays", all="1", state="dlq", err="http_4xx").location
+    draft = draft.partition("?")[0]
     assert post(operator, f"{draft}/start", reason="repaired, INC-8").status_code == 303
     started = operator.get("/audit?action=replay.start").text
     assert '"reason">repaired, INC-8</td>' in started

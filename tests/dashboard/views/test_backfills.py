@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from urllib.parse import parse_qs, urlsplit
 
 import psycopg
 import pytest
@@ -46,6 +47,13 @@ def backfilled(records):
     return [id_ for (id_,) in records.conn.execute(query)]
 
 
+def start_choice(client, url, count):
+    """Start what the dialog at ``url`` has ticked, and return the next page's URL."""
+    choice = urlsplit(url)
+    form = parse_qs(choice.query) | {"confirm": count}
+    return client.post(f"{choice.path}/start", data=form).location
+
+
 def page(answer, status=200):
     assert answer.status_code == status, answer.text
     assert_nothing_internal(answer.text)
@@ -65,17 +73,17 @@ def test_customers_backfill_sends_a_new_endpoint_exactly_its_missed_events(app, 
     sub = records.subscription(tenant="acme", event_types=["a.*"]).id
     publish(records)
     publish(records, waits=True)
-    client, form = portal_client(app, records), f"/portal/subscriptions/{sub}/backfill"
+    client, form = portal_client(app, records), f"/portal/replays/new?sub={sub}&choose=unsent"
     page(client.get(form))
-    for wrong in ("soon", "2999-01-01T00:00", ""):
-        assert "fault-from" in page(client.post(form, data={"exact": wrong}), 422)
-    assert client.get(f"/portal/subscriptions/{archive}/backfill").status_code == 404
+    for wrong in ("soon", "2999-01-01T00:00"):
+        assert "fault-from" in page(client.post(form, data={"since": wrong}), 422)
+    assert client.get(f"/portal/replays/new?sub={archive}").status_code == 404
     assert portal_client(app, records, read_only=True).post(form).status_code == 403
 
     url = client.post(form, data={"since": "-1h"}).location
     page(client.get(url))
     assert not backfilled(records)
-    assert client.post(f"{url}/start", data={"confirm": 3}).location == url
+    url = start_choice(client, url, 3)
     page(client.get(f"{url}/confirm/cancel"))
     batch(records.conn, replays.lock_due_replay(records.conn))
     assert backfilled(records) == missed
@@ -162,11 +170,12 @@ def test_replay_since_a_time_selects_by_last_failure_and_includes_retries(app, r
     client = portal_client(app, records)
     page(client.get("/portal/replays"))
     page(client.get("/portal/replays/new"))
-    exact = (read_database_time(records.conn) - timedelta(hours=1)).isoformat()
-    url = client.post("/portal/replays/new", data={"since": "-7d", "exact": exact}).location
+    since = (read_database_time(records.conn) - timedelta(hours=1)).isoformat()
+    form = {"since": since, "choose": ["dead", "retrying"]}
+    url = client.post("/portal/replays/new", data=form).location
     assert 'name="reason"' not in page(client.get(url))
-    assert client.post(f"{url}/start", data={"confirm": 2}).location == url
-    batch(records.conn, replays.lock_due_replay(records.conn))
+    assert start_choice(client, url, 2) == "/portal/replays"
+    records.requeue()
     replayed = records.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}
 

@@ -182,7 +182,7 @@ def test_replay_shows_counts_per_subscription_order_and_estimated_duration(
     records.dead(big.id, 40)
     gone, *_ = records.dead(small.id, 3)
     records.discard(gone)
-    url = post(operator, "/replays", all="1", state="dlq").location
+    url = post(operator, "/replays", all="1", state="dlq").location.partition("?")[0]
     page = operator.get(url).text
     assert "<li><bdi>big</bdi>: 40</li><li><bdi>small</bdi>: 2</li>" in page
     assert '<span data-testid="replay-reasons">1 discarded</span>' in page

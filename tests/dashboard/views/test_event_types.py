@@ -140,8 +140,8 @@ def test_only_operators_see_undescribed_types_and_schema_mismatches(
 def test_commands_import_update_show_and_remove_event_types(fencepost):
     for options, summary in ((["--dry-run"], "2 to add"), ([], "2 added"), ([], "2 unchanged")):
         assert summary in fencepost.run("event-type", "import", "-", *options, stdin=FILE).stdout
-    fencepost.run("event-type", "update", "orders/update", "--deprecated")
-    fencepost.run("event-type", "update", "orders/update", "--validation", "note")
+    fencepost.run("event-type", "edit", "orders/update", "--deprecated")
+    fencepost.run("event-type", "edit", "orders/update", "--validation", "note")
     shown = fencepost.json("event-type", "show", "orders/update")
     assert (shown["validation"], shown["deprecated"], shown["example"]) == ("note", True, {"id": 1})
     fencepost.run("event-type", "remove", "orders/update", "--yes")

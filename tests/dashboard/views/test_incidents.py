@@ -3,18 +3,15 @@
 import html
 import re
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.producer import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.health import account_summaries, mail
 from fencepost.store.history import events
-from fencepost.store.schema import head_revision
 from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
@@ -233,7 +230,7 @@ def test_customer_can_send_missing_events_only_for_its_own_incident(app, records
     stranger = portal_client(app, records, records.subscription(tenant="globex").tenant)
     assert stranger.get(url).status_code == stranger.post(f"{url}/send-missing").status_code == 404
     assert str(incident) not in stranger.get("/portal/incidents").text
-    assert matches(stranger, f"/portal/deliveries?incident={incident}") == "0"
+    assert matches(stranger, f"/portal/events?incident={incident}") == "0"
 
     customer = portal_client(app, records)
     assert text(customer.get(url).text, "send-missing", "</button>") == "Resume and replay 6 events"
@@ -286,18 +283,10 @@ def test_incident_api_and_command_return_the_same_data(
     assert command.json("incident", "send-missing", incident) == sent
 
 
-def test_replay_by_a_new_filter_gets_409_while_an_older_worker_runs(
-    app, records, incident, monkeypatch
-):
-    new = replace(FILTER_PARAMETERS["account"], since=head_revision())
-    monkeypatch.setitem(FILTER_PARAMETERS, "account", new)
+def test_a_replay_can_take_the_dead_letters_of_an_incidents_account(app, records, incident):
     api = Api(app.test_client(), {"admin": records.token("admin")})
     scope = {"incident": str(incident), "account": "dead"}
-    draft = partial(api.call, "POST", "/replays", json={"filter": scope})
-    assert draft(status=201).json["eligible"] == 4
-    records.beat()
-    records.conn.execute("UPDATE webhook_workers SET revision = '0125'")
-    assert "filter account" in draft(status=409).json["detail"]
+    assert api.post("/replays", json={"filter": scope}, status=201)["eligible"] == 4
 
 
 def test_a_replay_that_fails_again_is_on_the_timeline(operator, post, records, incident):

@@ -80,14 +80,13 @@ def test_events_that_went_nowhere_stand_among_deliveries_and_say_why(viewer, api
         (send("invoice.beta"), "Its type is private, and was not open to acme"),
         (send("invoice.paid", waits=True), "It waits for a worker to create its deliveries"),
     ][::-1]
-    for url in ("/deliveries", "/events"):
-        assert lines(records, read(viewer, url)) == expected
+    assert lines(records, read(viewer, "/deliveries")) == expected
     assert lines(records, read(viewer, "/deliveries?unsent=1")) == [e for e in expected if e[1]]
-    assert lines(records, read(viewer, "/events?type=invoice.*&tenant=globex")) == [expected[2]]
+    assert lines(records, read(viewer, "/deliveries?type=invoice.*&tenant=globex")) == [expected[2]]
     assert lines(records, read(viewer, "/deliveries?state=encrypted")) == [expected[3]]
     api.call("PATCH", "/event-types/invoice.beta", json={"feature": None}, status=200)
     assert 'data-routing="private_type"' in viewer.get(f"/events/{expected[1][0]}").text
-    assert viewer.get("/events?type=a%20b", follow_redirects=True).status_code == 422
+    assert viewer.get("/deliveries?type=a%20b").status_code == 422
 
 
 def test_paging_in_both_directions_meets_each_line_once(viewer, records, send):
@@ -136,7 +135,7 @@ def test_one_search_gives_the_outcome_at_each_subscription(app, viewer, api, rec
     filtered, passed = "Filtered out: n > 1 is false", "The subscription was turned off"
     found = lines(records, read(viewer, "/search?q=4711"))
     assert sorted(found, key=str) == [(event, filtered), (event, passed), (event, None)]
-    assert lines(records, read(viewer, f"/events?passed_by={off}")) == [(event, passed)]
+    assert lines(records, read(viewer, f"/deliveries?sub={off}&unsent=1")) == [(event, passed)]
     assert lines(records, read(viewer, f"/deliveries?sub={picky}&unsent=1")) == [(event, filtered)]
     assert re.search("It was turned off.*Filtered out", read(viewer, f"/events/{event}"), re.DOTALL)
     assert "The endpoint was turned off" in read(
@@ -201,5 +200,5 @@ def test_a_customers_log_has_an_event_that_only_our_own_subscription_got(viewer,
     records.subscription("archive", tenant="*")
     records.subscription(tenant="acme", event_types=["other"])
     expected = [(send("a.b", order="4711"), "Only subscriptions for every tenant got it")]
-    for url in ("/search?q=acme+4711", "/events?tenant=acme"):
+    for url in ("/search?q=acme+4711", "/deliveries?tenant=acme"):
         assert lines(records, read(viewer, url)) == expected

@@ -159,7 +159,7 @@ def paused(api, records):
 @pytest.fixture
 def _worker_discards(records, monkeypatch):
     """Run a worker's batch whenever a request polls a discard's progress."""
-    find = operations.bulk.get_merged_action
+    find = operations.bulk.get_action
 
     def work_and_find(*args):
         with records.conn.transaction():
@@ -167,7 +167,7 @@ def _worker_discards(records, monkeypatch):
                 discards.run_discard_batch(records.conn, running)
         return find(*args)
 
-    monkeypatch.setattr(operations.bulk, "get_merged_action", work_and_find)
+    monkeypatch.setattr(operations.bulk, "get_action", work_and_find)
 
 
 @pytest.mark.usefixtures("_worker_discards")

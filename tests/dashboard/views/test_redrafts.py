@@ -1,5 +1,6 @@
 """Replaying what a cancelled replay did not reach, and leaving out what was delivered."""
 
+from urllib.parse import parse_qs, urlsplit
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -11,6 +12,11 @@ from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, replays
 from support import factories, transitions
 from support.dashboard import portal_client
+
+
+def dead_letters_of(answer):
+    """Return the URL of the draft that counts the dead letters of a choice."""
+    return urlsplit(answer.location).path
 
 
 def stored(records, url):
@@ -38,7 +44,7 @@ def test_redraft_covers_exactly_the_deliveries_a_cancelled_replay_left(
     def send(path, **fields):
         return client.post(path, data=fields) if in_portal else post(client, path, **fields)
 
-    url = send(f"{root}/replays/new", since="-1d").location
+    url = dead_letters_of(send(f"{root}/replays/new", since="-1d"))
     send(f"{url}/start", reason="outage", confirm=5)
     sent = batch(records, url, 2)
     assert send(f"{url}/redraft").status_code == 409
@@ -83,8 +89,11 @@ def test_redraft_of_a_backfill_keeps_its_period(operator, post, records):
 
     publish(5)
     sub = records.subscription().id
-    url = post(operator, f"/subscriptions/{sub}/backfill", since="-1h").location
-    post(operator, f"{url}/start", reason="late", confirm=5)
+    choice = urlsplit(
+        post(operator, "/replays/new", sub=sub, choose="unsent", since="-1h").location
+    )
+    form = parse_qs(choice.query)
+    url = post(operator, f"{choice.path}/start", **form, reason="late", confirm=5).location
     batch(records, url, 2)
     post(operator, f"{url}/cancel")
     assert "Replay the remaining 3" in operator.get(url).text
@@ -125,10 +134,10 @@ def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post
     form = {"shown": "-1d,,,", "tz": "Asia/Tokyo", "sub": sub, "from": "custom"}
     wrong = post(operator, "/replays/new", **form, from_at=times[1], to_at=times[0])
     assert (wrong.status_code, "must be earlier than To" in wrong.text) == (422, True)
-    url = post(operator, "/replays/new", **form, from_at=times[0], to_at=times[1]).location
+    url = dead_letters_of(post(operator, "/replays/new", **form, from_at=times[0], to_at=times[1]))
     post(operator, f"{url}/start", reason="outage", confirm=2)
     assert batch(records, url) == set(dead[1])
-    url = post(operator, "/replays/new", **form | {"from": "last-success"}).location
+    url = dead_letters_of(post(operator, "/replays/new", **form | {"from": "last-success"}))
     assert stored(records, url).eligible == 4
 
 

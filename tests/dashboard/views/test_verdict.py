@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from fencepost.deliveries.states import Cause, State
-from fencepost.health.failing_types import TypeSample, find_failing_types
+from fencepost.health.failing_types import find_failing_types
 from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.health.excuses import withdraw_failures
@@ -234,8 +234,7 @@ def test_failing_type_is_found_at_one_endpoint_among_busier_ones(records, monkey
     sub = records.subscription("erp").id
     play(records, sub, "oRRRo")
     play(records, records.subscription("busy").id, "rrr")
-    nodes = [failing_types.sample_types(records.conn), TypeSample([], {})]
-    (found,) = find_failing_types(TypeSample.merge_from_nodes(nodes))
+    (found,) = find_failing_types(failing_types.sample_types(records.conn))
     assert (found.subscription_ids, found.failed, found.is_everywhere) == ([sub], 3, False)
 
 
