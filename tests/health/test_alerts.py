@@ -103,7 +103,7 @@ def report(conn: Connection[Any], *, ahead: float = 0) -> None:
     assert row is not None
     record_heartbeat(
         conn,
-        HeartbeatReport("a-1", "a", "1", "curl", 1, 0, "running", 0, None, None, row[0] + ahead),
+        HeartbeatReport("a-1", "a", "1", "native", 1, 0, "running", 0, None, None, row[0] + ahead),
     )
 
 
@@ -284,10 +284,7 @@ def test_integer_and_float_breaches_can_be_stored_in_one_batch(watch):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
-    sorted(
-        {kind for kind in RULE_BY_ALERT_KIND if not kind.is_about_fleet_node}
-        - {AlertKind.WORKERS_GONE, AlertKind.SUBSCRIPTION_OFF}
-    ),
+    sorted(RULE_BY_ALERT_KIND.keys() - {AlertKind.WORKERS_GONE, AlertKind.SUBSCRIPTION_OFF}),
 )
 def test_lasting_problem_opens_one_alert_that_closes_on_recovery(
     watch: Watch, db_url: str, kind: AlertKind, monkeypatch: pytest.MonkeyPatch

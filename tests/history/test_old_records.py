@@ -13,7 +13,7 @@ from fencepost.models import Discard
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import deliveries, old_records
 from fencepost.store.history.audit import write_audit_entry
-from fencepost.store.sending import bulk, bulk_portions, discards, replays
+from fencepost.store.sending import bulk, discards, replays
 from fencepost.worker.jobs.upkeep import AuditRetentionStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support import ROOT
@@ -106,17 +106,14 @@ def test_tenants_actions_are_kept_as_long_as_their_deliveries(records, prune):
         assert column(records, "id", table) == []
 
 
-def test_unfinished_and_multi_node_replays_are_kept(records, prune):
+def test_unfinished_replay_is_kept(records, prune):
     records.dead(records.subscription().id, 1)
     with records.conn.transaction():
-        running, spread = (
-            replays.draft_replay(records.conn, DeliveryFilter(), actor="a") for _ in range(2)
-        )
+        running = replays.draft_replay(records.conn, DeliveryFilter(), actor="a")
         replays.start_replay(records.conn, running.id, actor="a", reason="r")
-        bulk_portions.store_counts_per_node(records.conn, spread, {"a": 1, "b": 1}, {})
     pass_time(records.conn, 31 * DAY)
     prune()
-    assert column(records, "state", "replays") == ["DRAFT", "RUNNING"]
+    assert column(records, "state", "replays") == ["RUNNING"]
 
 
 def test_revoked_token_is_deleted_unless_it_has_a_child(records, prune):

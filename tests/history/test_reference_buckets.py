@@ -5,7 +5,6 @@ from uuid import UUID
 
 import psycopg
 import pytest
-import requests
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.producer import Producer
@@ -13,14 +12,11 @@ from fencepost.publish import publish
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import deliveries, event_log, events
 from fencepost.store.history.events import arrange_ref_buckets
-from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.jobs import USUAL_PAUSE, in_batches
 from fencepost.worker.loop import ReconnectingDbConnection
-from support.dashboard import start, stop
 from support.factories import make_subscription
-from support.ports import free_port
-from support.programs import PREVIOUS, Program, migrate_as, of_release
+from support.programs import Program
 from support.transitions import acting_as
 from support.waiting import eventually
 
@@ -160,43 +156,14 @@ def test_a_search_reads_only_its_matches(db, keyring, plan):
 
 
 @pytest.mark.slow
-def test_the_hashes_of_0_5_0_are_kept(fresh_database, environ, tmp_path):
-    with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
-        migrate_as(of_release("0.5.0", environ(url)), tmp_path / "migrate.log")
-        id_ = UUID(int=1)
-        conn.execute("INSERT INTO webhook_references (event_id, sealed) VALUES (%s, '')", [id_])
-        conn.execute("INSERT INTO webhook_reference_hashes VALUES (%s, %s, 'acme')", [id_, id_])
-        search = "SELECT * FROM webhook_reference_hashes WHERE hash = %s"
-        before = conn.execute(search, [id_], prepare=True).fetchall()
-        migrate(url)
-        skip_to(conn, 1000)
-        assert conn.execute(search, [id_], prepare=True).fetchall() == before
-
-
-@pytest.mark.slow
-def test_previous_release_finds_references_in_merged_buckets(
-    records, db_url, environ, keyring, tmp_path
-):
+def test_a_worker_merges_old_buckets(records, db_url, environ, keyring, tmp_path):
     conn = records.conn
-    ids = {str(send(conn, keyring))}
+    send(conn, keyring)
     for bucket in (1, 321):
         skip_to(conn, bucket)
-        ids.add(str(send(conn, keyring)))
-    with Program(environ(db_url), tmp_path / "worker.log", name="new"):
+        send(conn, keyring)
+    with Program(environ(db_url), tmp_path / "worker.log", name="w"):
         eventually(lambda: sizes(conn) == {0: 2, -1: 2, 321: 2})
-    address = f"127.0.0.1:{free_port()}"
-    old = of_release(PREVIOUS, environ(db_url, bind=address))
-    process = start(old, tmp_path / "dashboard.log", f"http://{address}")
-    try:
-        with requests.Session() as session:
-            session.trust_env = False
-            session.headers["Connection"] = "close"  # an open one could delay the shutdown
-            for tenant in (None, "acme"):
-                headers = {"Authorization": f"Bearer {records.token('operator', tenant=tenant)}"}
-                page = session.get(f"http://{address}/api/v1/events?q=4711", headers=headers)
-                assert {row["id"] for row in page.json()["data"]} == ids
-    finally:
-        stop(process)
 
 
 @pytest.mark.slow

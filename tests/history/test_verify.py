@@ -211,7 +211,7 @@ CORRUPTIONS = [
         "stopped",
         """
         INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state)
-        VALUES ('a', 'n', '1', 'curl', 1, 'stopped')
+        VALUES ('a', 'n', '1', 'native', 1, 'stopped')
         """,
     ),
     (

@@ -11,7 +11,6 @@ import psycopg
 import pydantic
 import pytest
 from django.utils.functional import SimpleLazyObject, lazystr
-from pydantic import v1
 
 from fencepost import publish
 from fencepost.errors import InvalidInputError, SettingsError
@@ -38,9 +37,8 @@ def test_json_as_a_str_warns_and_other_text_does_not(send):
     assert send("[draft] hello")[1].payload == "[draft] hello"
 
 
-@pytest.mark.parametrize("base", [pydantic.BaseModel, v1.BaseModel])
-def test_pydantic_model_is_sent_as_a_json_object(send, base):
-    model = type("Invoice", (base,), {"__annotations__": {"id": UUID, "due": date}})
+def test_pydantic_model_is_sent_as_a_json_object(send):
+    model = type("Invoice", (pydantic.BaseModel,), {"__annotations__": {"id": UUID, "due": date}})
     invoice, expected = model(id=ID, due="2026-01-31"), {"id": str(ID), "due": "2026-01-31"}
     assert send(invoice)[1].payload == expected
     assert send({"all": [invoice]})[1].payload == {"all": [expected]}

@@ -34,7 +34,7 @@ def publish_by_sql(site, payload):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("choice", [True, False, None])
+@pytest.mark.parametrize("choice", [True, False])
 def test_sql_drivers_and_batches_follow_the_compression_setting(site, db_url, choice):
     compression.save_choice(site.db, compress=choice)
     published = {}

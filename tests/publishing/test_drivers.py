@@ -21,7 +21,6 @@ from sqlalchemy.orm import Session
 from fencepost import (
     InvalidInputError,
     NotInTransactionError,
-    WrongNodeError,
     apublish,
     connections,
     publish,
@@ -155,18 +154,6 @@ def test_asyncpg_connection_with_custom_codecs_and_record_class_works(url, produ
             assert committed(connections.connection_string(conn)) == 1
 
     asyncio.run(attempt())
-
-
-def test_every_library_raises_wrong_node_error_with_the_tenants_node(url, producer):
-    with psycopg.connect(url) as conn:
-        conn.execute("""
-            CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
-            AS $$ BEGIN RAISE 'elsewhere' USING ERRCODE = 'WN001', DETAIL = 'b'; END $$;
-            CREATE TRIGGER refuse BEFORE INSERT ON webhook_events EXECUTE FUNCTION refuse()""")
-    for name in sorted(libraries.LIBRARIES.keys() - {"sql"}):
-        with pytest.raises(WrongNodeError) as raised, libraries.LIBRARIES[name](url) as transaction:
-            transaction.publish("a.b", {}, producer=producer)
-        assert (raised.value.node, str(raised.value)) == ("b", "elsewhere")
 
 
 def test_apublish_on_a_django_connection_suggests_sync_to_async(url, producer):

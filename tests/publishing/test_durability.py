@@ -10,6 +10,7 @@ from fencepost.dashboard.db.models import db as models
 from fencepost.producer import Producer
 from fencepost.store.access import identities
 from fencepost.store.connections import configure_migration_session, connect, connect_without_role
+from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.dashboard import Api
 from support.postgres import pooling
@@ -115,11 +116,9 @@ def test_publishing_through_a_pooler_is_durable_and_leaks_no_setting(records, db
 
 
 @pytest.mark.slow
-def test_node_replicates_durably_and_keeps_its_events_after_a_crash(servers):
+def test_published_events_survive_a_crash(servers):
     servers.start("b", synchronous_commit="off", wal_writer_delay="10s")
-    servers.join("b")
-    assert servers.b.rows("SELECT subsynccommit FROM pg_subscription") == [("on",)]
-    servers.tenant("acme", "b")
+    migrate(servers.b.url)
     with psycopg.connect(servers.b.url, autocommit=True) as conn:
         for _ in range(20):
             conn.execute(PUBLISH, ("acme",))

@@ -21,7 +21,6 @@ from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.sending.fanout import FanOutStep
 from support import invariants
 from support.factories import make_subscription, pass_time
-from support.programs import migrate_as, of_release
 
 
 @pytest.fixture
@@ -240,23 +239,6 @@ def test_event_whose_fan_out_fails_is_set_aside_and_retried(db, in_sql, step):
     pass_time(db, 10)
     step()
     assert events_of(db, id_) == [bad, good]
-
-
-@pytest.mark.slow
-def test_the_migration_keeps_what_other_roles_were_granted(fresh_database, environ, tmp_path):
-    rights = (
-        "SELECT unnest(proacl)::text FROM pg_proc"
-        " WHERE proname = 'webhook_publish' AND prosecdef ORDER BY 1"
-    )
-    with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
-        migrate_as(of_release("0.2.0", environ(url)), tmp_path / "migrate.log")
-        conn.execute("GRANT ALL ON FUNCTION webhook_publish TO pg_monitor WITH GRANT OPTION")
-        before = column(conn, rights)
-        conn.execute("PREPARE earlier AS SELECT webhook_publish('a.b', '{}')")
-        conn.execute("EXECUTE earlier")
-        migrate(url)
-        assert column(conn, rights) == before
-        conn.execute("EXECUTE earlier")
 
 
 @pytest.mark.slow

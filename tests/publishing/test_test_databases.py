@@ -12,7 +12,6 @@ from django.test import TestCase as DjangoCase
 from fencepost import NotInTransactionError, SettingsError, publish, testing
 from fencepost.producer import _producer_of_this_process
 from fencepost.receiver import Inbox
-from fencepost.store.fleet.moves import EVENT_TABLE_MOVE_RULES
 from fencepost.worker.worker import Worker
 from support import libraries
 from support.factories import subscribe
@@ -20,6 +19,14 @@ from support.receiver import Answer, Receiver, in_turn
 from support.workers import WorkerThread
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
+
+EVENT_TABLES = (
+    "webhook_events", "webhook_payloads", "webhook_references", "webhook_reference_hashes",
+    "webhook_filtered", "webhook_unchecked_events", "webhook_schema_findings", "webhook_bodies",
+    "webhook_tenant_idempotency_keys", "webhook_erasures", "webhook_tenant_outbox",
+    "webhook_deliveries", "webhook_delivery_attempts", "webhook_responses", "webhook_fenced_writes",
+    "webhook_keyless_deliveries",
+)  # fmt: skip
 
 
 @pytest.fixture(autouse=True)
@@ -67,9 +74,7 @@ def test_reset_deletes_only_events_keys_and_deliveries(db_url, settings, endpoin
 
         testing.reset(conn)
 
-        assert [
-            table for table in EVENT_TABLE_MOVE_RULES if conn.execute(f"TABLE {table}").fetchall()
-        ] == []
+        assert [table for table in EVENT_TABLES if conn.execute(f"TABLE {table}").fetchall()] == []
         for tenant in (None, "acme"):
             publish(conn, "a.b", 22, idempotency_key="k", tenant=tenant)
         assert testing.published(conn) == [("a.b", 22)] * 2

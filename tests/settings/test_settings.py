@@ -39,11 +39,16 @@ def test_nothing_set_means_the_embedded_database_and_the_documented_defaults() -
 
 
 @pytest.mark.parametrize(
-    ("name", "chosen"), [("curl", ("native", 1000)), ("requests", ("requests", 64))]
+    ("name", "chosen"), [("native", ("native", 1000)), ("requests", ("requests", 64))]
 )
 def test_the_transport_decides_the_concurrency(name, chosen) -> None:
     settings = Settings.load({"FENCEPOST_TRANSPORT": name})
     assert (settings.transport, settings.concurrency) == chosen
+
+
+def test_an_unknown_transport_is_refused_with_the_choices() -> None:
+    with pytest.raises(SettingsError, match=r"FENCEPOST_TRANSPORT.*native.*requests"):
+        Settings.load({"FENCEPOST_TRANSPORT": "curl"})
 
 
 def test_a_database_url_forbids_plain_http_unless_asked_for() -> None:

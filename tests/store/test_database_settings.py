@@ -115,7 +115,7 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
     assert fencepost.json("event-type", "show", "a")["example"] == "🧀"
     with connect(empty_url, role="owner") as owner:
         is_latin = owner.info.parameter_status("server_encoding") == "LATIN1"
-    fencepost.run("event-type", "update", "a", "--group=🧀", status=2 if is_latin else 0)
+    fencepost.run("event-type", "edit", "a", "--group=🧀", status=2 if is_latin else 0)
     payload = '{"name":"Käse 🧀"}'.encode()
     with (
         Receiver(in_turn(Answer(500, body=payload * 99), Answer(204))) as receiver,

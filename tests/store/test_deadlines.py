@@ -1,22 +1,22 @@
 """Waiting for a database that does not answer."""
 
 import socket
-from functools import partial
+import threading
 
 import psycopg
 import pytest
 
-from fencepost.store.deadlines import abort_connection, deadline
+from fencepost.store.deadlines import abort_connection
 
 
-def test_a_deadline_ends_the_wait_for_a_statement(db_url):
+def test_aborting_ends_the_wait_for_a_statement(db_url):
     with psycopg.connect(db_url) as holder, psycopg.connect(db_url) as conn:
         holder.execute("SELECT pg_advisory_lock(1)")
-        with (
-            pytest.raises(psycopg.OperationalError),
-            deadline(0.01, partial(abort_connection, conn)),
-        ):
+        timer = threading.Timer(0.01, abort_connection, [conn])
+        timer.start()
+        with pytest.raises(psycopg.OperationalError):
             conn.execute("SELECT pg_advisory_lock(1)")
+        timer.join()
         assert conn.broken
 
 

@@ -11,9 +11,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from fencepost.errors import SchemaError, SettingsError
+from fencepost.errors import SchemaError
 from fencepost.store.connections import connect, is_through_pooler
-from fencepost.store.fleet.membership import _connect_as_admin
 from fencepost.store.pooling import is_transaction_pooled, server_pid
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
@@ -122,8 +121,6 @@ def test_an_idle_transaction_pool_is_recognised(db_url, size, round_robin):
                 server_pid(clients.enter_context(psycopg.connect(url)))
         with pytest.raises(SchemaError, match="transaction mode"):
             migrate(url)
-        with pytest.raises(SettingsError, match="is a pooler"):
-            _connect_as_admin(url, "public", is_owner=True).__enter__()
         for _ in range(size):
             assert run(url, "SELECT pg_listening_channels()") == []
 
@@ -132,8 +129,3 @@ def test_an_idle_transaction_pool_is_recognised(db_url, size, round_robin):
 def test_proxy_that_drops_notifications_counts_as_a_transaction_pool(db_url):
     with proxy(db_url, drops=NOTIFICATION) as url, psycopg.connect(url, autocommit=True) as conn:
         assert is_transaction_pooled(conn)
-
-
-def test_fleet_admin_connection_is_allowed_through_a_proxy(db_url):
-    with proxy(db_url) as url, _connect_as_admin(url, "public", is_owner=True) as conn:
-        assert is_through_pooler(conn)

@@ -13,7 +13,6 @@ from fencepost.subscriptions import templates
 from fencepost.subscriptions.conventions import InstallationConventions
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import is_valid_value
-from fencepost.subscriptions.options import required_worker_revision
 from fencepost.subscriptions.spec import parse_subscription_spec
 
 ID = UUID(int=1)
@@ -122,13 +121,6 @@ def test_new_subscription_defaults_to_the_installations_templates():
 
 def test_a_custom_header_stays_literal():
     assert spec_of(headers={"X-A": "{event.id}"}).headers == {"X-A": "{event.id}"}
-
-
-@pytest.mark.parametrize(
-    "option", [{"header_templates": ["X-A: b"]}, {"http_method": "PUT"}, {"off_when_gone": True}]
-)
-def test_templates_method_and_off_when_gone_need_no_newer_worker(option):
-    assert required_worker_revision(spec_of(**option).terms) is None
 
 
 def test_templates_setting_is_split_only_before_a_header_name():

@@ -1,6 +1,5 @@
 """The API's shapes and the workers' constants agree with the option and filter definitions."""
 
-import tarfile
 from typing import get_type_hints
 
 import pytest
@@ -10,8 +9,6 @@ from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.deliveries.retry import RETRY_PRESETS
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.signing import SIGNATURE_SCHEMES
-from support import ROOT
-from support.programs import PREVIOUS
 
 
 @pytest.mark.parametrize(
@@ -39,17 +36,3 @@ def test_the_dlq_takes_the_same_filters_as_in_the_api():
 def test_a_boolean_option_is_off_by_default():
     """Forms cannot tell an unticked box from a missing one."""
     assert [name for name, option in OPTIONS_BY_NAME.items() if option.default is True] == []
-
-
-@pytest.mark.parametrize(
-    ("declared", "file", "spelling"),
-    [
-        (OPTIONS_BY_NAME, "fencepost/subscriptions/options.py", "    {}: Annotated["),
-        (FILTER_PARAMETERS, "fencepost/deliveries/filters.py", '"{}",'),
-    ],
-)
-def test_what_the_previous_release_lacks_says_since_when_it_exists(declared, file, spelling):
-    with tarfile.open(ROOT / f"tests/releases/{PREVIOUS}.tar.gz") as release:
-        source = release.extractfile(file).read().decode()
-    new = {name for name in declared if spelling.format(name) not in source}
-    assert {name for name in new if not declared[name].since} == set()
