@@ -1,4 +1,4 @@
-"""Runs workers, receivers and earlier releases as subprocesses, with optional fault injection."""
+"""Runs workers, receivers and a release as subprocesses, with optional fault injection."""
 
 import atexit
 import base64
@@ -104,8 +104,8 @@ class Program(Running):
         action: str = KILL,
     ) -> None:
         arguments = ["--name", name]
-        if moment is None:  # earlier releases also have the module name "worker"
-            command = [sys.executable, "-P", "-m", "worker", *arguments]
+        if moment is None:
+            command = [sys.executable, "-P", "-m", "fencepost.worker", *arguments]
         else:
             script = _WITH_FAULT.format(moment=moment, action=action, arguments=arguments)
             command = [sys.executable, "-P", "-c", script]
@@ -151,36 +151,25 @@ class ReceiverProgram(Running):
         ]
 
 
-# Earlier releases, from the archives in ``tests/releases``, since a clone may lack the history.
+# The previous release, from its archive in ``tests/releases``, since a clone may lack the history.
 
-RELEASES: Final = tuple(
-    path.name.removesuffix(".tar.gz")
-    for path in sorted(Path(__file__).parent.with_name("releases").glob("*.tar.gz"))
-)
-PREVIOUS: Final = RELEASES[-1]
-"""The release whose workers and dashboards run beside today's."""
+RELEASES_FOLDER: Final = Path(__file__).parent.with_name("releases")
+PREVIOUS: Final = "0.8.0"
 
 
 @cache
 def unpacked(release: str) -> Path:
-    """Return the code of one of ``RELEASES``. Tests share it, so that it is compiled only once."""
+    """Return the code of a release. Tests share it, so that it is compiled only once."""
     folder = tempfile.mkdtemp(prefix="fencepost-release-")
     atexit.register(shutil.rmtree, folder)
-    with tarfile.open(Path(__file__).parents[1] / "releases" / f"{release}.tar.gz") as archive:
-        # Early patch releases of Python 3.11 reject the ``filter`` argument of ``extractall``.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)  # noqa: S202 - it is our own
+    with tarfile.open(RELEASES_FOLDER / f"{release}.tar.gz") as archive:
+        archive.extractall(folder, filter="data")
     return Path(folder)
 
 
 def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
-    """Adapt a program's environment so that it runs an earlier release."""
-    known = dict(environ)
-    if release < "0.3":  # these refuse to start with a setting that they do not know
-        known = {name: value for name, value in known.items() if "_TENANT_" not in name}
-    if release < "0.4":
-        known["FENCEPOST_TRANSPORT"] = "requests"  # their default
-    return {**known, "PYTHONPATH": str(unpacked(release))}
+    """Adapt a program's environment so that it runs a release's code."""
+    return {**environ, "PYTHONPATH": str(unpacked(release))}
 
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:
