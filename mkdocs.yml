@@ -102,9 +102,7 @@ nav:
       - The relay:
           - guides/relay.md
           - reference/outbox.md
-      - Several databases:
-          - guides/fleet.md
-          - reference/fleet.md
+      - guides/scale-out.md
   - CHANGELOG.md
   - Threat model: SECURITY.md
   - Development:

@@ -23,7 +23,7 @@ WITH_A_RIG_OF_THEIR_OWN = {
     "maintenance": "manual/test_production.py",
     "platforms": "manual/test_platforms.py",
     "relay": "manual/test_relay.py",
-    "fleet": "manual/test_fleet.py",
+    "scale-out": "manual/test_scale_out.py",
     "containers": "system/deploy/test_containers.py",
 }
 """Guides that need more than `fencepost up`, and the tests that follow them."""
