@@ -160,7 +160,7 @@ def _operate(call: Recorder) -> None:
     call("POST tenants/{tenant}/end-sessions", {"user": "u17"})
     call.site.run_worker()
     call("GET stats?from=-1h")
-    for path in ("stats/steps?from=-23m", "tenants", "tenants/{tenant}", "workers", "nodes"):
+    for path in ("stats/steps?from=-23m", "tenants", "tenants/{tenant}", "workers"):
         call(f"GET {path}")
     for path in ("keys", "/healthz", "/readyz", "/statusz", "/metrics", "/openapi.json"):
         call(f"GET {path}")

@@ -18,7 +18,7 @@ PAGES: Final = {
     "event-types": ("Event types", ("event-types",)),
     "sources": ("Sources", ("sources",)),
     "access": ("Users, tokens and keys", ("people", "tokens", "keys", "audit")),
-    "monitoring": ("Monitoring", ("stats", "alerts", "workers", "nodes", "health", "openapi")),
+    "monitoring": ("Monitoring", ("stats", "alerts", "workers", "health", "openapi")),
 }
 """Each page's title, and the tags of its operations."""
 

@@ -191,7 +191,6 @@ class ExampleSite:
         )
         shared = SharedRelayResources(
             db=self._db,
-            url=self._url,
             producer=self._producer,
             environment=None,
             retention=DEFAULT_RETENTION,

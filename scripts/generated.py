@@ -68,13 +68,13 @@ def _metrics() -> str:
 
 
 def _source_metrics() -> str:
-    return _metric_table("Dashboard", _from_dashboard()[0], feature="source")
+    return _metric_table("Dashboard", _from_dashboard()[0], of_sources=True)
 
 
-def _metric_table(program: str, metrics: Iterable[Metric], feature: str = "") -> str:
+def _metric_table(program: str, metrics: Iterable[Metric], *, of_sources: bool = False) -> str:
     lines = [f"| {program} metric | Meaning |", "|---|---|"]
     for metric in metrics:
-        if tables.feature_of(metric.name) != feature:
+        if tables.is_of_sources(metric.name) != of_sources:
             continue
         name = f"{metric.name}_total" if metric.type == "counter" else metric.name
         if labels := ", ".join(getattr(metric, "_labelnames", ())):
@@ -97,12 +97,11 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
         "codes": tables.codes,
     },
     "docs/reference/events.md": {"alerts": tables.alert_events, "notices": tables.notice_events},
-    "docs/reference/fleet.md": {"alerts": partial(tables.alert_events, "node")},
     "docs/reference/health.md": {"reasons": delivery_tables.reasons},
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
     "docs/reference/outbox.md": {
-        "alerts": partial(tables.alert_events, "source"),
+        "alerts": partial(tables.alert_events, of_sources=True),
         "metrics": _source_metrics,
     },
     "docs/reference/python.md": {"client": tables.client_methods},
@@ -142,8 +141,7 @@ def main() -> int:
     examples = json.loads(current[api_examples.FILE])
     for page, text in api_reference.pages(api, examples).items():
         current[ROOT / f"docs/reference/api/{page}.md"] = text
-    promises = public_interface.promised() | public_interface.current(api)
-    current[public_interface.SNAPSHOT] = "".join(f"{line}\n" for line in sorted(promises))
+    current[public_interface.SNAPSHOT] = public_interface.render(api)
     for document in PARTS:
         path = ROOT / document
         current[path] = rewritten(path.read_text(encoding="utf-8"), document)

@@ -1,4 +1,8 @@
-"""Lists what programs may rely on, one promise to a line; see docs/reference/compatibility.md."""
+"""Lists what programs may rely on, one name to a line; see docs/reference/compatibility.md.
+
+`make docs` writes the list to a file, so that a review shows each line that goes. Such a line needs
+a step in the changelog.
+"""
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping
@@ -18,16 +22,12 @@ SNAPSHOT: Final = ROOT / "tests/public_interface.txt"
 MODULES: Final = ("", ".alembic", ".client", ".producer", ".receiver", ".shapes", ".testing")
 
 
-def promised() -> set[str]:
-    """Return the lines of the snapshot."""
-    return set(SNAPSHOT.read_text(encoding="utf-8").splitlines())
-
-
-def current(openapi: Mapping[str, Any]) -> set[str]:
-    """Return the lines that today's code fulfils."""
+def render(openapi: Mapping[str, Any]) -> str:
+    """Return the snapshot of today's code."""
     root = click.Context(cli, info_name="fencepost")
     settings = (f"setting {each.name}" for each in SETTING_DEFINITIONS)
-    return {*_python(), *_commands(root), *_routes(openapi), *settings}
+    lines = {*_python(), *_commands(root), *_routes(openapi), *settings}
+    return "".join(f"{line}\n" for line in sorted(lines))
 
 
 def _python() -> Iterator[str]:

@@ -121,9 +121,7 @@ _CODES: Final = {
     "database_unavailable": "PostgreSQL cannot be reached, or is read-only",
     "key_unavailable": "An encryption key is missing",
     "overloaded": "Too many such requests are in progress",
-    "partly_published": "One of [several databases](fleet.md#when-a-node-is-away) failed during a batch. The status is 409 if repeating the batch is unsafe",
     "schema_unknown": "Run `fencepost migrate`, or upgrade this dashboard",
-    "tenant_moving": "The tenant is [moving to another database](fleet.md#moving-a-tenant)",
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
 _CODE_IN_SOURCE: Final = re.compile(
@@ -139,7 +137,7 @@ def codes() -> str:
     if differing := {*statuses, *_CODE_IN_SOURCE.findall(source)} ^ _CODES.keys():
         raise ValueError(f"_CODES and the source differ in {differing}")
     statuses |= {"broken_body": 400, "empty_body": 400, "loop": 403, "answer_lost": 409}
-    statuses |= {"defect": 500, "busy": 503, "partly_published": 503}
+    statuses |= {"defect": 500, "busy": 503}
     rows = ((statuses[code], f"`{code}`", meaning) for code, meaning in _CODES.items())
     return table(("Status", "Code", "Meaning"), rows)
 
@@ -171,23 +169,16 @@ _ALERTS: Final = {
     AlertKind.SOURCE_FAILING: "A source cannot be read, or its rows cannot be written",
     AlertKind.SOURCE_BEHIND: "A source's lag is {time}, or an hour if it is paused",
     AlertKind.SOURCE_REFUSED: "A source has refused rows that nobody has retried or discarded",
-    AlertKind.NODE_AWAY: "A node cannot be reached",
-    AlertKind.NODE_SLOT_LOST: "A node's replication slot is lost or missing",
-    AlertKind.NODE_STALE: "A node's copies are a minute old",
-    AlertKind.NODE_MOVE_STALLED: "A tenant's move was interrupted, and no worker has ended it",
-    AlertKind.NODE_NO_WORKERS: "A node has no worker",
-    AlertKind.NODE_WAL_RETAINED: "A node's slot keeps 1 GB of WAL, or half of `max_slot_wal_keep_size`",
 }  # fmt: skip
 
 
-def feature_of(name: str) -> str:
-    """Return the rare feature whose own page explains an alert or a metric, or "" for none."""
-    found = re.match(r"fencepost[._](source|node)[._]", name)
-    return found[1] if found else ""
+def is_of_sources(name: str) -> bool:
+    """Return whether an alert or a metric is about sources, which have a page of their own."""
+    return name.startswith(("fencepost.source.", "fencepost_source_"))
 
 
-def alert_events(feature: str = "") -> str:
-    """Return a feature's alerts with their thresholds."""
+def alert_events(*, of_sources: bool = False) -> str:
+    """Return the alerts with their thresholds: either those about sources, or the others."""
     rows = [
         (
             f"`{kind.event_type}`",
@@ -196,7 +187,7 @@ def alert_events(feature: str = "") -> str:
             _time(rule.closes_after),
         )
         for kind, rule in alerts.RULE_BY_ALERT_KIND.items()
-        if feature_of(kind.event_type) == feature
+        if is_of_sources(kind.event_type) == of_sources
     ]
     return table(("Event", "When", "Opens after", "Closes after"), rows)
 

@@ -1,4 +1,4 @@
-"""Render today's schema for ``migrations/schema``, from dumps of a migrated database and a fleet.
+"""Render today's schema for ``migrations/schema``, from a dump of a migrated database.
 
 pg_dump finds every object. This module only sorts its entries into subjects, and shortens them.
 """
@@ -15,7 +15,6 @@ from typing import Final
 
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.connections import views_of
-from fencepost.store.fleet.membership import JoiningNode, join_fleet
 from fencepost.store.schema import migrate
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "migrations" / "schema"
@@ -42,9 +41,8 @@ class Entry:
 
 def files() -> dict[Path, str]:
     """Return the text of each generated file."""
-    single, owner, node = _dump_databases()
     subjects = tomllib.loads((FOLDER / "subjects.toml").read_text(encoding="utf-8"))
-    texts = {**by_subject(single, subjects), "node-join": _added_by_join(single, owner, node)}
+    texts = by_subject(_list_entries(), subjects)
     return {FOLDER / f"{name}.sql": f"{_GENERATED}\n\n{text}\n" for name, text in texts.items()}
 
 
@@ -76,19 +74,6 @@ def _describe(description: str, entries: list[Entry]) -> str:
     return text
 
 
-def _added_by_join(single: list[Entry], owner: list[Entry], node: list[Entry]) -> str:
-    sections = {
-        "What `fencepost node add` adds on every node.": [
-            entry for entry in owner if entry in node and entry not in single
-        ],
-        "On the owner.": [entry for entry in owner if entry not in node],
-        "On the other nodes, each of which also subscribes to that publication.": [
-            entry for entry in node if entry not in owner
-        ],
-    }
-    return "\n\n\n".join(_comment(title, entries) for title, entries in sections.items())
-
-
 def _comment(comment: str, entries: Iterable[Entry]) -> str:
     statements = _merge_column_grants("\n".join(entry.sql for entry in entries))
     return "".join(f"-- {line}\n" for line in comment.splitlines()) + statements
@@ -107,32 +92,20 @@ def _merge_column_grants(sql: str) -> str:
     return "\n".join([_COLUMN_GRANT.sub("", sql).rstrip(), *grants])
 
 
-def _dump_databases() -> tuple[list[Entry], list[Entry], list[Entry]]:
-    """Return the entries of a single database, and then of a fleet's owner and other node."""
-    settings = {"fsync": "off", "wal_level": "logical"}
+def _dump_new_database() -> str:
     with (
         TemporaryDirectory(prefix="fencepost-") as folder,
-        EmbeddedServer(Path(folder, "owner"), configuration=settings) as owner,
-        EmbeddedServer(Path(folder, "node"), configuration=settings) as node,
+        EmbeddedServer(Path(folder, "server"), configuration={"fsync": "off"}) as server,
     ):
-        migrate(owner.url())
-        migrate(node.url())
-        single = _dump(owner)
-        joining = JoiningNode("second", node.superuser_url(), owner.superuser_url())
-        join_fleet(joining, in_schema="public", actor="make docs")
-        return single, _dump(owner), _dump(node)
+        migrate(server.url())
+        pg_dump = str(packaged_bin_dir() / "pg_dump")
+        command = [pg_dump, "--schema-only", "--no-owner", server.superuser_url()]
+        dump = subprocess.check_output(command, encoding="utf-8")  # noqa: S603
+    return dump.rpartition("--\n-- PostgreSQL database dump complete")[0]
 
 
-def _dump(server: EmbeddedServer) -> list[Entry]:
-    command = [
-        str(packaged_bin_dir() / "pg_dump"),
-        "--schema-only",
-        "--no-owner",
-        "--no-subscriptions",
-        server.superuser_url(),
-    ]
-    dump = subprocess.run(command, check=True, capture_output=True, encoding="utf-8")  # noqa: S603
-    entries = list(_parse(dump.stdout.rpartition("--\n-- PostgreSQL database dump complete")[0]))
+def _list_entries() -> list[Entry]:
+    entries = list(_parse(_dump_new_database()))
     # To break a cycle of dependencies, pg_dump creates an empty view and replaces it later.
     replacements = {
         entry.object_name: entry for entry in entries if entry.sql.startswith("CREATE OR")
@@ -153,7 +126,6 @@ def _parse(dump: str) -> Iterator[Entry]:
         if kind != "FUNCTION":
             sql = sql.replace("\n\n", "\n")
         sql = re.sub(r"\bpublic\.", "", sql)
-        sql = re.sub(r"(?<=PUBLICATION fencepost_)\w+", "OWNER_ID", sql)
         # Indexes and statistics have names of their own. The other entries begin with the object's.
         table = re.search(r" (?:ON|FROM) (?:ONLY )?(\w+)(?: USING|;)", sql)
         if kind in {"INDEX", "STATISTICS"} and table:

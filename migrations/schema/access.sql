@@ -26,7 +26,7 @@ GRANT SELECT,INSERT,UPDATE ON TABLE webhook_users TO fencepost_dashboard;
 
 -- Their sessions, by the hash of the cookie.
 CREATE TABLE webhook_sessions (
-    token_hash bytea NOT NULL,
+    credential_hash bytea CONSTRAINT webhook_sessions_token_hash_not_null NOT NULL,
     user_id uuid NOT NULL,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     last_seen_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
@@ -36,7 +36,7 @@ CREATE TABLE webhook_sessions (
     by_link boolean DEFAULT false NOT NULL
 );
 ALTER TABLE ONLY webhook_sessions
-    ADD CONSTRAINT webhook_sessions_pkey PRIMARY KEY (token_hash);
+    ADD CONSTRAINT webhook_sessions_pkey PRIMARY KEY (credential_hash);
 CREATE TRIGGER webhook_durable BEFORE INSERT OR DELETE ON webhook_sessions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_sessions ENABLE ALWAYS TRIGGER webhook_durable;
 ALTER TABLE ONLY webhook_sessions
@@ -46,12 +46,12 @@ GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sessions TO fencepost_dashboa
 
 -- Links that log a user in once.
 CREATE TABLE webhook_login_links (
-    token_hash bytea NOT NULL,
+    credential_hash bytea CONSTRAINT webhook_login_links_token_hash_not_null NOT NULL,
     user_id uuid NOT NULL,
     expires_at timestamp with time zone NOT NULL
 );
 ALTER TABLE ONLY webhook_login_links
-    ADD CONSTRAINT webhook_login_links_pkey PRIMARY KEY (token_hash);
+    ADD CONSTRAINT webhook_login_links_pkey PRIMARY KEY (credential_hash);
 ALTER TABLE ONLY webhook_login_links
     ADD CONSTRAINT webhook_login_links_user_id_fkey FOREIGN KEY (user_id) REFERENCES webhook_users(id) ON DELETE CASCADE;
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_login_links TO fencepost_dashboard;
@@ -72,7 +72,7 @@ GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_login_failures TO fencepost_d
 CREATE TABLE webhook_api_tokens (
     id uuid NOT NULL,
     name text NOT NULL,
-    secret_hash bytea NOT NULL,
+    credential_hash bytea CONSTRAINT webhook_api_tokens_secret_hash_not_null NOT NULL,
     role text NOT NULL,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     expires_at timestamp with time zone,
@@ -89,7 +89,7 @@ CREATE TABLE webhook_api_tokens (
 ALTER TABLE ONLY webhook_api_tokens
     ADD CONSTRAINT webhook_api_tokens_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY webhook_api_tokens
-    ADD CONSTRAINT webhook_api_tokens_secret_hash_key UNIQUE (secret_hash);
+    ADD CONSTRAINT webhook_api_tokens_secret_hash_key UNIQUE (credential_hash);
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_api_tokens TO fencepost_dashboard;
 GRANT SELECT (id, name, created_at, expires_at, revoked_at, last_used_at)
     ON TABLE webhook_api_tokens TO fencepost_worker;
@@ -98,7 +98,7 @@ GRANT SELECT (id, name, created_at, expires_at, revoked_at, last_used_at)
 CREATE VIEW public_fencepost_tenant.webhook_api_tokens AS
  SELECT id,
     name,
-    secret_hash,
+    credential_hash,
     role,
     created_at,
     expires_at,
@@ -121,7 +121,7 @@ GRANT UPDATE (revoked_at)
 CREATE TABLE webhook_tenant_tokens (
     id uuid CONSTRAINT webhook_api_tokens_id_not_null NOT NULL,
     name text CONSTRAINT webhook_api_tokens_name_not_null NOT NULL,
-    secret_hash bytea CONSTRAINT webhook_api_tokens_secret_hash_not_null NOT NULL,
+    credential_hash bytea CONSTRAINT webhook_api_tokens_secret_hash_not_null NOT NULL,
     role text CONSTRAINT webhook_api_tokens_role_not_null NOT NULL,
     created_at timestamp with time zone DEFAULT fencepost_now() CONSTRAINT webhook_api_tokens_created_at_not_null NOT NULL,
     expires_at timestamp with time zone,
@@ -138,7 +138,7 @@ ALTER TABLE webhook_tenant_tokens
 ALTER TABLE ONLY webhook_tenant_tokens
     ADD CONSTRAINT webhook_tenant_tokens_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY webhook_tenant_tokens
-    ADD CONSTRAINT webhook_tenant_tokens_secret_hash_key UNIQUE (secret_hash);
+    ADD CONSTRAINT webhook_tenant_tokens_secret_hash_key UNIQUE (credential_hash);
 CREATE INDEX webhook_tenant_tokens_of ON webhook_tenant_tokens USING btree (tenant, id);
 CREATE TRIGGER webhook_tenant_tokens_admit BEFORE INSERT ON webhook_tenant_tokens FOR EACH ROW EXECUTE FUNCTION webhook_admit_tenant();
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_tenant_tokens TO fencepost_dashboard;
@@ -147,7 +147,7 @@ GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_tenant_tokens TO fencepost_da
 CREATE VIEW public_fencepost_tenant.webhook_tenant_tokens AS
  SELECT id,
     name,
-    secret_hash,
+    credential_hash,
     role,
     created_at,
     expires_at,
@@ -168,7 +168,7 @@ GRANT UPDATE (revoked_at)
 
 -- Portal links. Using one replaces its hash and makes it a session.
 CREATE TABLE webhook_tenant_sessions (
-    token_hash bytea NOT NULL,
+    credential_hash bytea CONSTRAINT webhook_tenant_sessions_token_hash_not_null NOT NULL,
     id uuid DEFAULT gen_random_uuid() NOT NULL,
     tenant text NOT NULL COLLATE pg_catalog."C",
     role text NOT NULL,
@@ -185,7 +185,7 @@ CREATE TABLE webhook_tenant_sessions (
     CONSTRAINT role_known CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
 );
 ALTER TABLE ONLY webhook_tenant_sessions
-    ADD CONSTRAINT webhook_tenant_sessions_pkey PRIMARY KEY (token_hash);
+    ADD CONSTRAINT webhook_tenant_sessions_pkey PRIMARY KEY (credential_hash);
 CREATE INDEX webhook_tenant_sessions_expiry ON webhook_tenant_sessions USING btree (expires_at);
 CREATE INDEX webhook_tenant_sessions_of ON webhook_tenant_sessions USING btree (tenant);
 CREATE TRIGGER webhook_durable BEFORE DELETE OR UPDATE ON webhook_tenant_sessions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
@@ -315,7 +315,6 @@ CREATE FUNCTION webhook_prune_actions(keep interval, after_id bigint, most integ
     AS $_$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
-    moved CONSTANT text[] := ARRAY(SELECT t.tenant FROM webhook_residents t WHERE t.state IN ('leaving', 'gone'));
     old bigint[];
 BEGIN
     old := ARRAY(SELECT o.id FROM (SELECT o.id, o.created_at FROM webhook_operator_actions o
@@ -328,10 +327,7 @@ BEGIN
                SELECT CASE WHEN o.outcome = 'done' AND o.target ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$'
                            THEN o.target::uuid END AS id) t
          WHERE o.id = ANY (old)
-           AND CASE WHEN (o.action LIKE 'delivery.%' OR o.action = 'event.erase') AND t.id IS NOT NULL
-                         AND moved <> '{}' AND (o.tenant IS NULL OR o.tenant = ANY (moved))
-                    THEN true                          -- its target may be kept on another node
-                    WHEN o.action LIKE 'delivery.%' THEN (SELECT true FROM webhook_deliveries d WHERE d.id = t.id)
+           AND CASE WHEN o.action LIKE 'delivery.%' THEN (SELECT true FROM webhook_deliveries d WHERE d.id = t.id)
                     WHEN o.action LIKE 'replay.%' THEN (SELECT true FROM webhook_replays r WHERE r.id = t.id)
                     WHEN o.action LIKE 'discard.%' THEN (SELECT true FROM webhook_discards r WHERE r.id = t.id)
                     WHEN o.action = 'event.erase' THEN (SELECT true FROM webhook_events e WHERE e.id = t.id)
@@ -353,7 +349,6 @@ CREATE FUNCTION webhook_prune_replays(keep interval, after_id uuid, most integer
     AS $$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
-    moved CONSTANT text[] := ARRAY(SELECT t.tenant FROM webhook_residents t WHERE t.state IN ('leaving', 'gone'));
     most_read CONSTANT integer := 5000;
     old uuid[];
     expired uuid[];
@@ -365,12 +360,6 @@ BEGIN
     expired := ARRAY(
         SELECT r.id FROM webhook_replays r
          WHERE r.id = ANY (old) AND CASE r.state WHEN 'DRAFT' THEN r.expires_at ELSE r.finished_at END < border
-           -- Without this portion, the sums of a fleet's replay would be wrong.
-           AND (SELECT count(*) < 2 FROM jsonb_object_keys(r.nodes))
-           -- Its deliveries may be kept on another node.
-           AND NOT EXISTS (SELECT FROM webhook_replay_parts p JOIN webhook_subscriptions s ON s.id = p.subscription_id
-                            WHERE moved <> '{}' AND p.replay_id = r.id AND p.requeued > 0
-                              AND (s.tenant = '*' OR s.tenant = ANY (moved)))
            -- A delivery names only its last replay. So this one stays while any that it may have moved is kept.
            AND (SELECT count(*) < most_read AND bool_or(d.updated_at >= r.started_at) IS NOT TRUE
                   FROM (SELECT d.updated_at FROM webhook_replay_parts p
@@ -399,7 +388,6 @@ CREATE FUNCTION webhook_prune_discards(keep interval, after_id uuid, most intege
     AS $$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
-    moved CONSTANT text[] := ARRAY(SELECT t.tenant FROM webhook_residents t WHERE t.state IN ('leaving', 'gone'));
     most_read CONSTANT integer := 5000;
     old uuid[];
 BEGIN
@@ -410,10 +398,7 @@ BEGIN
     DELETE FROM webhook_discards WHERE id = ANY (ARRAY(
         SELECT r.id FROM webhook_discards r
          WHERE r.id = ANY (old) AND CASE r.state WHEN 'DRAFT' THEN r.expires_at ELSE r.finished_at END < border
-           AND (SELECT count(*) < 2 FROM jsonb_object_keys(r.nodes))
            AND NOT r.filter ? 'unsent'                 -- its rule still applies
-           -- A tenant's timelines find its own discards here.
-           AND (r.discarded > 0 AND r.tenant = ANY (moved)) IS NOT TRUE
            AND (SELECT count(*) < most_read AND bool_or(d.updated_at >= r.started_at) IS NOT TRUE
                   FROM (SELECT d.updated_at FROM webhook_deliveries d
                          WHERE r.discarded > 0 AND d.tenant >= r.tenant
@@ -436,9 +421,6 @@ DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
     old uuid[];
 BEGIN
-    IF EXISTS (SELECT FROM webhook_nodes n JOIN webhook_this_node h USING (name) WHERE NOT n.is_owner) THEN
-        RETURN NULL;                                   -- the owner's deletions arrive with its other edits
-    END IF;
     old := ARRAY(SELECT k.id FROM webhook_tenant_tokens k
                   WHERE k.id > coalesce(after_id, '00000000-0000-0000-0000-000000000000')
                     AND k.id < fencepost_uuid7_floor(border)

@@ -8,10 +8,10 @@ GRANT USAGE ON SCHEMA public TO fencepost_producer;
 GRANT USAGE ON SCHEMA public TO fencepost_tenant;
 
 
--- The schema's revision. Programs that need a revision below serves_from refuse to start.
+-- The schema's revision. Workers and dashboards that need a revision below serves_from do not work on it.
 CREATE TABLE fencepost_schema_version (
-    version_num character varying(32) DEFAULT '0134'::character varying NOT NULL,
-    serves_from character varying(32) DEFAULT '0131'::character varying NOT NULL
+    version_num character varying(32) DEFAULT '0136'::character varying NOT NULL,
+    serves_from character varying(32) DEFAULT '0136'::character varying NOT NULL
 );
 ALTER TABLE ONLY fencepost_schema_version
     ADD CONSTRAINT fencepost_schema_version_pkc PRIMARY KEY (version_num);
@@ -24,6 +24,18 @@ CREATE VIEW public_fencepost_tenant.fencepost_schema_version AS
     serves_from
    FROM fencepost_schema_version;
 GRANT SELECT ON TABLE public_fencepost_tenant.fencepost_schema_version TO fencepost_tenant;
+
+
+-- Raises an error for a revision below serves_from. A dashboard calls it whenever it looks up a token or a session.
+CREATE FUNCTION fencepost_require_served(revision text) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+    IF revision < (SELECT v.serves_from FROM fencepost_schema_version v) THEN
+        RAISE undefined_object USING MESSAGE = format('this schema does not serve revision %s', revision);
+    END IF;
+    RETURN true;
+END $$;
 
 
 -- Returns clock_timestamp() as a STABLE function, so that PostgreSQL can inline fencepost_now.

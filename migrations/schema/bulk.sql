@@ -31,7 +31,6 @@ CREATE TABLE webhook_replays (
     first_failures uuid[] DEFAULT '{}'::uuid[] NOT NULL,
     paused_reason text,
     tenant text COLLATE pg_catalog."C",
-    nodes jsonb,
     CONSTRAINT webhook_replays_rate_per_second_check CHECK ((rate_per_second > (0)::double precision)),
     CONSTRAINT webhook_replays_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'PAUSED'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
 );
@@ -75,8 +74,7 @@ CREATE VIEW public_fencepost_tenant.webhook_replays AS
     recent,
     first_failures,
     paused_reason,
-    tenant,
-    nodes
+    tenant
    FROM webhook_replays
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;
@@ -92,8 +90,7 @@ CREATE TABLE webhook_replay_parts (
     requeued bigint DEFAULT 0 NOT NULL,
     last_at timestamp with time zone,
     last_id uuid,
-    next_batch_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone,
-    fraction double precision DEFAULT 1 NOT NULL
+    next_batch_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone
 )
 WITH (fillfactor='50');
 ALTER TABLE ONLY webhook_replay_parts
@@ -103,8 +100,6 @@ ALTER TABLE ONLY webhook_replay_parts
     ADD CONSTRAINT webhook_replay_parts_replay_id_fkey FOREIGN KEY (replay_id) REFERENCES webhook_replays(id);
 GRANT SELECT ON TABLE webhook_replay_parts TO fencepost_worker;
 GRANT SELECT,INSERT ON TABLE webhook_replay_parts TO fencepost_dashboard;
-GRANT UPDATE (fraction)
-    ON TABLE webhook_replay_parts TO fencepost_dashboard;
 GRANT UPDATE (requeued, last_at, last_id, next_batch_at)
     ON TABLE webhook_replay_parts TO fencepost_worker;
 
@@ -116,15 +111,12 @@ CREATE VIEW public_fencepost_tenant.webhook_replay_parts AS
     requeued,
     last_at,
     last_id,
-    next_batch_at,
-    fraction
+    next_batch_at
    FROM webhook_replay_parts
   WHERE ((subscription_id IN ( SELECT webhook_subscriptions.id
            FROM public_fencepost_tenant.webhook_subscriptions)) AND fencepost_owns_replay(replay_id))
   WITH CASCADED CHECK OPTION;
 GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
-GRANT UPDATE (fraction)
-    ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
 
 
 -- The replays that have touched each subscription. A tenant sees those of operators too, for its incidents.
@@ -356,7 +348,6 @@ CREATE TABLE webhook_discards (
     started_at timestamp with time zone,
     finished_at timestamp with time zone,
     tenant text COLLATE pg_catalog."C",
-    nodes jsonb,
     CONSTRAINT a_started_discard_says_why CHECK (((started_at IS NULL) OR (reason IS NOT NULL))),
     CONSTRAINT webhook_discards_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
 );
@@ -390,8 +381,7 @@ CREATE VIEW public_fencepost_tenant.webhook_discards AS
     started_by,
     started_at,
     finished_at,
-    tenant,
-    nodes
+    tenant
    FROM webhook_discards
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;

@@ -46,11 +46,9 @@ ALTER TABLE ONLY webhook_sending_holds
     ADD CONSTRAINT webhook_sending_holds_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_sending_holds_standing ON webhook_sending_holds USING btree (id) WHERE (released_at IS NULL);
 GRANT SELECT,INSERT ON TABLE webhook_sending_holds TO fencepost_dashboard;
-GRANT SELECT,INSERT ON TABLE webhook_sending_holds TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_sending_holds TO fencepost_worker;
 GRANT UPDATE (released_by, released_at)
     ON TABLE webhook_sending_holds TO fencepost_dashboard;
-GRANT UPDATE (released_by, released_at)
-    ON TABLE webhook_sending_holds TO fencepost_worker;
 
 
 -- Whether holds with these patterns cover an event type. Alerts, notices and tests are never on hold.

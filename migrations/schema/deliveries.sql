@@ -194,9 +194,10 @@ BEGIN
     IF fencepost_is_replicating() THEN   -- the publisher has checked it
         RETURN coalesce(NEW, OLD);
     END IF;
-    IF TG_OP <> 'UPDATE' AND current_setting('role') = 'fencepost_owner' AND current_setting('fencepost.moving', true) = 'on'
-       AND coalesce(NEW.worker_id, OLD.worker_id) IS NULL THEN
-        RETURN coalesce(NEW, OLD);
+    -- The demo invents deliveries that are finished already.
+    IF TG_OP = 'INSERT' AND current_setting('role') = 'fencepost_owner' AND current_setting('fencepost.demo', true) = 'on'
+       AND NEW.worker_id IS NULL THEN
+        RETURN NEW;
     END IF;
     IF TG_OP = 'INSERT' THEN
         RAISE EXCEPTION 'a delivery cannot begin as % (seq %, attempt_count %, fencing_token %)',
@@ -402,28 +403,12 @@ CREATE FUNCTION webhook_admit_worker() RETURNS trigger
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    NEW.revision := coalesce(NEW.revision, CASE left(NEW.version, 4) WHEN '0.1.' THEN '0001' WHEN '0.2.' THEN '0023' ELSE '0054' END);
-    IF NEW.state = 'running' AND NEW.revision < (SELECT v.serves_from FROM fencepost_schema_version v) THEN
+    IF NEW.state = 'running' AND coalesce(NEW.revision, '') < (SELECT v.serves_from FROM fencepost_schema_version v) THEN
         RAISE cannot_connect_now USING MESSAGE = format('version %s is too old for this database; upgrade this worker', NEW.version);
     END IF;
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_admit_worker() FROM PUBLIC;
-
-
--- Returns the lowest and the highest revision of the running workers.
-CREATE FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) RETURNS record
-    LANGUAGE sql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-SELECT min(w.revision) FILTER (WHERE r.is_running), max(w.revision) FILTER (WHERE r.is_running), min(w.revision)
-  FROM webhook_workers w, LATERAL (SELECT w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '30 seconds' AS is_running) r
- WHERE w.beat_at > fencepost_now() - interval '24 hours'
-$$;
-REVOKE ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) TO fencepost_worker;
-GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_worker_revisions(OUT oldest text, OUT newest text, OUT oldest_of_day text) TO fencepost_tenant;
 
 
 -- Rows that the database refused to write. They are retried later, so that the rest of their batch goes on.

@@ -1,13 +1,11 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- The values of FENCEPOST_ENVIRONMENT whose workers may send from this database.
---   is_open      it was installed before names were recorded, and may use several
 --   is_detached  it is a copy that was made safe
 --   instance     where a program with one of these names last ran
 CREATE TABLE webhook_environment (
     is_only_row boolean DEFAULT true NOT NULL,
     names text[] DEFAULT '{}'::text[] NOT NULL,
-    is_open boolean DEFAULT false NOT NULL,
     is_detached boolean DEFAULT false NOT NULL,
     instance text,
     CONSTRAINT webhook_environment_is_only_row_check CHECK (is_only_row)
@@ -27,14 +25,14 @@ $$;
 REVOKE ALL ON FUNCTION fencepost_instance() FROM PUBLIC;
 
 
--- Accepts a known name and the first one. While it is open or unnamed, the original also accepts new names.
+-- Accepts a known name and the first one. While it is unnamed, the original also accepts new names.
 CREATE FUNCTION webhook_accepts_environment(name text) RETURNS boolean
     LANGUAGE sql STABLE
     SET search_path TO 'public', 'pg_temp'
     AS $$
 SELECT name = ANY (e.names)
        OR e.names = '{}'
-       OR ((e.is_open OR e.names = '{""}') AND e.instance = fencepost_instance())
+       OR (e.names = '{""}' AND e.instance = fencepost_instance())
   FROM webhook_environment e
 $$;
 REVOKE ALL ON FUNCTION webhook_accepts_environment(name text) FROM PUBLIC;
@@ -56,13 +54,13 @@ GRANT ALL ON FUNCTION webhook_join_environment(name text) TO fencepost_worker;
 
 
 -- Returns the names, and which running workers hold back.
-CREATE FUNCTION webhook_read_environment(name text, silence interval) RETURNS TABLE(names text[], is_open boolean, is_detached boolean, is_accepted boolean, held text[], is_sending boolean)
+CREATE FUNCTION webhook_read_environment(name text, silence interval) RETURNS TABLE(names text[], is_detached boolean, is_accepted boolean, held text[], is_sending boolean)
     LANGUAGE plpgsql STABLE SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
     RETURN QUERY
-    SELECT e.names, e.is_open, e.is_detached, webhook_accepts_environment(name), coalesce(w.held, '{}'),
+    SELECT e.names, e.is_detached, webhook_accepts_environment(name), coalesce(w.held, '{}'),
            -- A fresh copy also has the heartbeats of the original's workers.
            (w.has_accepted AND e.instance = fencepost_instance()) IS TRUE
       FROM webhook_environment e

@@ -156,8 +156,7 @@ CREATE FUNCTION webhook_note_private_type() RETURNS trigger
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    -- A subscriber of the whole database gets this row from its publisher. A node of a fleet does not.
-    IF fencepost_is_replicating() AND NOT EXISTS (SELECT FROM webhook_nodes) THEN
+    IF fencepost_is_replicating() THEN   -- a subscriber gets this row from its publisher
         RETURN NULL;
     END IF;
     INSERT INTO webhook_once_private_types VALUES (NEW.name) ON CONFLICT DO NOTHING;

@@ -177,7 +177,6 @@ DECLARE
     plain bigint := 0;
     tenant_rows tid[];   -- and where, which their locks keep true
     plain_rows tid[];
-    held uuid[];
     held_types text[];
     may_defer boolean;
     discarded uuid[];
@@ -211,7 +210,6 @@ BEGIN
         END IF;
     END IF;
 
-    held := webhook_held_subscriptions();
     held_types := webhook_held_types();
     may_defer := held_types <> '{}' OR EXISTS (SELECT FROM webhook_incidents i WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL);
     IF EXISTS (SELECT FROM webhook_discard_rules r WHERE r.state IN ('RUNNING', 'DONE', 'FAILED')) THEN
@@ -234,7 +232,7 @@ BEGIN
     fitting AS MATERIALIZED (
         SELECT count(*) - count(deferred_for) AS deliveries FROM matched HAVING (count(*) > max_deliveries) IS NOT TRUE
     ),
-    -- Pauses, limits across workers, order, backlogs and edits that this node of a fleet lacks are left to the claim.
+    -- Pauses, limits across workers, order and backlogs are left to the claim.
     free AS (
         SELECT f.id, f.n, m.tenant, s.version, row_number() OVER (PARTITION BY m.tenant ORDER BY f.n) AS of_tenant
           FROM (SELECT subscription_id, tenant, array_agg(id ORDER BY place) AS ids FROM matched
@@ -243,13 +241,10 @@ BEGIN
                -- The version changes with every write to the subscription or its secrets, and when a secret expires.
                SELECT concat(s.xmin, ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
                                             WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > made_at))) AS version,
-                      s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL
-                      AND (s.needs_revision IS NULL
-                           OR s.needs_revision <= (SELECT w.revision FROM webhook_workers w WHERE w.worker_id = worker)) AS is_open
+                      s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL AS is_open
                  FROM webhook_subscriptions s WHERE s.id = m.subscription_id OFFSET 0) s
          CROSS JOIN unnest(m.ids[:coalesce(rooms[array_position(subscriptions, m.subscription_id)], room)]) WITH ORDINALITY AS f(id, n)
          WHERE s.is_open
-           AND m.subscription_id <> ALL (held)
            AND (SELECT num_nonnulls(t.paused_reason, t.max_in_flight, t.rate_limit_per_second, t.removed_at) = 0
                   FROM webhook_tenants t WHERE t.id = m.tenant) IS NOT FALSE
            AND (SELECT d.next_attempt_at > made_at FROM webhook_deliveries d

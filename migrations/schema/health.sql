@@ -367,37 +367,25 @@ CREATE VIEW public_fencepost_tenant.webhook_queue_heads AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_queue_heads TO fencepost_tenant;
 
 
--- What holds up the deliveries of one tenant or, without a tenant, of all.
+-- Why no worker can send, if none can.
 CREATE VIEW webhook_obstacles AS
- SELECT (NULL::text COLLATE "C") AS tenant,
+ SELECT
         CASE count(*)
             WHEN 0 THEN 'no_worker'::text
             ELSE 'kms_away'::text
         END AS reason,
-    max(w.trouble) AS message
+    max(trouble) AS message
    FROM webhook_workers w
-  WHERE ((w.state <> 'stopped'::text) AND (w.beat_at > (fencepost_now() - '00:00:30'::interval)))
- HAVING (count(*) = count(w.trouble))
-UNION ALL
- SELECT m.tenant,
-    'moving'::text AS reason,
-    NULL::text AS message
-   FROM ( SELECT r.tenant
-           FROM webhook_residents r
-          WHERE (r.state = ANY (ARRAY['arriving'::text, 'leaving'::text]))
-        UNION
-         SELECT p.tenant
-           FROM webhook_parcels p) m;
-GRANT SELECT ON TABLE webhook_obstacles TO fencepost_worker;
+  WHERE ((state <> 'stopped'::text) AND (beat_at > (fencepost_now() - '00:00:30'::interval)))
+ HAVING (count(*) = count(trouble));
 GRANT SELECT ON TABLE webhook_obstacles TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_obstacles TO fencepost_worker;
 
 -- What a tenant sees of it.
 CREATE VIEW public_fencepost_tenant.webhook_obstacles AS
- SELECT tenant,
-    reason,
+ SELECT reason,
     NULL::text AS message
-   FROM webhook_obstacles
-  WHERE (fencepost_tenant() = COALESCE(tenant, fencepost_tenant()));
+   FROM webhook_obstacles;
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_obstacles TO fencepost_tenant;
 
 

@@ -155,7 +155,7 @@ GRANT ALL ON FUNCTION webhook_publish_sealed_many_for(event_ids uuid[], event_ty
 
 
 -- Publishes the events of unrelated HTTP calls in one commit. Skips any that is not simply new, and never waits for a lock.
-CREATE FUNCTION webhook_publish_calls(known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) RETURNS record
+CREATE FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) RETURNS record
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     SET lock_timeout TO '20ms'
@@ -164,6 +164,7 @@ CREATE FUNCTION webhook_publish_calls(known_stamp text, at_node text, token_ids 
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
     most_bytes integer;
+    is_served boolean;
     checked uuid;
     checked_tenant text;
     is_allowed boolean;
@@ -173,15 +174,10 @@ BEGIN
     places := '{}';
     SELECT concat((SELECT v.version FROM webhook_catalogue_version v),
                   (SELECT sum(hashtext(w.key_checks::text)) FROM webhook_workers w WHERE w.state <> 'stopped')),
-           s.max_payload_bytes
-      INTO STRICT stamp, most_bytes FROM webhook_publish_settings s;
-    IF stamp IS DISTINCT FROM known_stamp THEN
+           s.max_payload_bytes, revision >= (SELECT v.serves_from FROM fencepost_schema_version v)
+      INTO STRICT stamp, most_bytes, is_served FROM webhook_publish_settings s;
+    IF stamp IS DISTINCT FROM known_stamp OR NOT is_served THEN
         RETURN;
-    END IF;
-    IF EXISTS (SELECT FROM webhook_nodes) THEN
-        IF EXISTS (SELECT FROM webhook_holds h WHERE h.kind = 'token') THEN   -- this node's copy of a token is out of date
-            RETURN;
-        END IF;
     END IF;
 
     -- A loop of small statements, because starting a large one costs more than a lone call's work.
@@ -239,8 +235,8 @@ BEGIN
     END IF;
 END
 $$;
-REVOKE ALL ON FUNCTION webhook_publish_calls(known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_calls(known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) TO fencepost_dashboard;
+REVOKE ALL ON FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) TO fencepost_dashboard;
 
 
 -- Publishes a test event for one subscription, whatever its event types.
@@ -809,7 +805,7 @@ CREATE TABLE webhook_publish_settings (
     is_only_row boolean DEFAULT true NOT NULL,
     require_sealed boolean DEFAULT false NOT NULL,
     max_payload_bytes integer DEFAULT 262144 NOT NULL,
-    compress boolean,
+    compress boolean DEFAULT false NOT NULL,
     CONSTRAINT webhook_publish_settings_is_only_row_check CHECK (is_only_row),
     CONSTRAINT webhook_publish_settings_max_payload_bytes_check CHECK ((max_payload_bytes > 0))
 );

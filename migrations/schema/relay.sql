@@ -1,6 +1,6 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
--- The databases whose outbox tables are relayed, each with its lease and its holder's last report. In a fleet, only the owner has any.
+-- The databases whose outbox tables are relayed, each with its lease and its holder's last report.
 --   caught_up_at  the last read that left no row behind; no later row is taken for older
 --   clock_ahead   of the source's clock at that read, in seconds
 --   reader_since  since when it reads its table, in ms on the source's clock; valid for the database and table in reader
@@ -42,7 +42,7 @@ GRANT UPDATE (paused_at, worker_id, fencing_token, lease_expires_at, problem, ba
     ON TABLE webhook_sources TO fencepost_worker;
 
 
--- What this database knows of each source, on every node.
+-- What this database knows of each source.
 --   fencing_token  the highest that it has seen
 --   server         the run of the server in which the source's kept rows were last checked
 --   relayed_at     its last batch; after a restart, rows that were kept later are relayed again
@@ -59,7 +59,7 @@ GRANT UPDATE (fencing_token, server, relayed_at)
     ON TABLE webhook_source_marks TO fencepost_worker;
 
 
--- The removed tenants and erased events whose rows a source may still have. An entry stays on its node in a move.
+-- The removed tenants and erased events whose rows a source may still have.
 CREATE TABLE webhook_source_erasures (
     id uuid DEFAULT gen_random_uuid() NOT NULL,
     source text NOT NULL COLLATE pg_catalog."C",
@@ -152,11 +152,7 @@ BEGIN
              WHERE a.fault IS NOT NULL
         ),
         checked AS (
-            -- A tenant that is moving has its keys on the new node before its events.
-            SELECT r.n, r.key, r.tenant,
-                   ((SELECT true FROM webhook_events e WHERE e.id = r.id)
-                    OR (SELECT (k.event_id, k.key, k.tenant) = (r.id, r.key, r.tenant) FROM webhook_tenant_idempotency_keys k
-                         WHERE (k.key, k.tenant) >= (r.key, r.tenant) ORDER BY k.key, k.tenant LIMIT 1)) IS TRUE AS is_stored,
+            SELECT r.n, r.key, r.tenant, (SELECT true FROM webhook_events e WHERE e.id = r.id) IS TRUE AS is_stored,
                    coalesce(fencepost_event_fault(r.type, r.content_type, r.key, r.size, max_bytes, false),
                             (SELECT f.fault FROM faults f
                               WHERE (f.tenant, f.subscription) IS NOT DISTINCT FROM (r.tenant, r.subscription))) AS fault

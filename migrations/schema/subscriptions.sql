@@ -10,7 +10,6 @@
 --   off_periods          when it was off, with its event types then, and whether somebody gave up on what passed it by
 --   import_ids           its ids in the sender that it was imported from; empty if it had none there
 --   former_signatures    the signature's settings under each scheme that it has left
---   needs_revision       workers of an earlier revision skip it, because they lack one of its options
 --   keeps_bodies         it has had a transformation, whose stored bodies retries still send
 --   config_version       raised by every change to what is sent
 CREATE TABLE webhook_subscriptions (
@@ -60,7 +59,6 @@ CREATE TABLE webhook_subscriptions (
     certificate_sealed bytea,
     types_since timestamp with time zone,
     former_types jsonb,
-    needs_revision text,
     certificate_authority text,
     signature_algorithm text,
     signature_encoding text,
@@ -161,7 +159,6 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     certificate_sealed,
     types_since,
     former_types,
-    needs_revision,
     certificate_authority,
     signature_algorithm,
     signature_encoding,

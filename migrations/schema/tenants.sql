@@ -11,8 +11,6 @@ CREATE TABLE webhook_tenants (
     removed_at timestamp with time zone,
     erased_at timestamp with time zone,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
-    node text COLLATE pg_catalog."C",
-    former_nodes text[] DEFAULT '{}'::text[] NOT NULL,
     contacts text[] DEFAULT '{}'::text[] NOT NULL,
     features text[] DEFAULT '{}'::text[] NOT NULL,
     told_reason text,
@@ -36,8 +34,6 @@ CREATE TRIGGER webhook_tenants_name BEFORE UPDATE ON webhook_tenants FOR EACH RO
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_name;
 CREATE TRIGGER webhook_tenants_removal AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_note_removal();
 CREATE TRIGGER webhook_tenants_sources AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
-ALTER TABLE ONLY webhook_tenants
-    ADD CONSTRAINT tenant_node_exists FOREIGN KEY (node) REFERENCES webhook_nodes(name);
 GRANT SELECT ON TABLE webhook_tenants TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_tenants TO fencepost_dashboard;
 
@@ -56,7 +52,6 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
             WHEN (paused_reason IS NOT NULL) THEN 'paused by an operator'::text
             ELSE NULL::text
         END AS paused_reason,
-    (NULL::text COLLATE "C") AS node,
     contacts,
     features,
     name,

@@ -1,5 +1,16 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
+-- Unfinished deliveries that left for another database before 0.9.0. Their trail stays, and `fencepost verify` must not miss them.
+CREATE TABLE webhook_departures (
+    delivery_id uuid NOT NULL,
+    seq integer NOT NULL
+);
+ALTER TABLE ONLY webhook_departures
+    ADD CONSTRAINT webhook_departures_pkey PRIMARY KEY (delivery_id, seq);
+GRANT SELECT ON TABLE webhook_departures TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_departures TO fencepost_dashboard;
+
+
 -- The trail: one immutable row for each step of a delivery.
 -- After an upgrade from 0.4.0, a large one stays partitioned until the rows of its daily partitions have expired.
 CREATE TABLE webhook_delivery_attempts (

@@ -43,10 +43,10 @@ def test_an_added_call_that_creates_an_id_changes_no_other_example(monkeypatch):
     assert api_examples.record() == TEXT
 
 
-def test_no_list_in_the_examples_is_empty_except_the_nodes():
+def test_no_list_in_the_examples_is_empty():
     responses = {name: each["response"] for name, each in EXAMPLES.items()}
     empty = [name for name, each in responses.items() if '"data": []' in json.dumps(each)]
-    assert empty == ["GET /api/v1/nodes"]
+    assert empty == []
 
 
 def test_ids_are_valid_and_agree_between_examples():

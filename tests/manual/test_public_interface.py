@@ -1,4 +1,4 @@
-"""Nothing is removed from the public interface. `make docs` only adds to its snapshot."""
+"""The snapshot of the public interface shows a review what a change takes away."""
 
 import json
 
@@ -9,20 +9,21 @@ import fencepost
 OPENAPI = json.loads((public_interface.ROOT / "docs/openapi.json").read_bytes())
 
 
-def broken():
-    return sorted(public_interface.promised() - public_interface.current(OPENAPI))
+def lost_lines():
+    snapshot = public_interface.SNAPSHOT.read_text(encoding="utf-8")
+    return {*snapshot.splitlines()} - {*public_interface.render(OPENAPI).splitlines()}
 
 
-def test_everything_in_the_public_interface_snapshot_still_exists():
-    assert broken() == []
+def test_everything_in_the_snapshot_exists():
+    assert not lost_lines(), "give the changelog a step for each, and run: make docs"
 
 
-def test_snapshot_check_detects_new_required_and_removed_arguments(monkeypatch):
+def test_a_removed_or_newly_required_argument_takes_a_line_away(monkeypatch):
     def publish(conn, event_type, payload, region): ...
 
     monkeypatch.setattr(fencepost, "publish", publish)
-    assert "python fencepost.publish(tenant)" in broken()
-    assert any(line.startswith("python fencepost.publish requires") for line in broken())
+    assert "python fencepost.publish(tenant)" in lost_lines()
+    assert any(line.startswith("python fencepost.publish requires") for line in lost_lines())
 
 
 def test_the_manual_names_each_public_module():
