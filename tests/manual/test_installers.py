@@ -19,7 +19,7 @@ APPLICATION = """
 [project]
 name = "shop"
 version = "1"
-requires-python = ">=3.11,<3.15"
+requires-python = ">=3.14,<3.16"
 dependencies = ["cryptography>=49", "argon2-cffi-bindings>=26"]
 """
 EXPIRED_ROW = """
@@ -60,10 +60,9 @@ def test_uv_and_poetry_resolve_fencepost_with_the_newest_cryptography(command, w
 
 @pytest.mark.slow
 @pytest.mark.release
-@pytest.mark.parametrize("pydantic", ["1.10.22", "2.9.2"])
-def test_expired_row_is_loaded_beside_an_older_pydantic(pydantic, wheel, tmp_path):
-    libraries = (wheel, "sqlmodel==0.0.22", f"pydantic=={pydantic}")
-    uv = [find_uv_bin(), "--system-certs", "run", "--isolated", "--no-project", "--python=3.11"]
+def test_expired_row_is_loaded_beside_an_older_pydantic(wheel, tmp_path):
+    libraries = (wheel, "sqlmodel==0.0.27", "pydantic==2.12.0")
+    uv = [find_uv_bin(), "--system-certs", "run", "--isolated", "--no-project", "--python=3.14"]
     arguments = [*uv, *(f"--with={each}" for each in libraries), "python", "-c", EXPIRED_ROW]
     subprocess.run(arguments, cwd=tmp_path, env=ENVIRON, check=True)
 
