@@ -43,8 +43,8 @@ from fencepost.errors import FencepostError
 from fencepost.local.postgres import EmbeddedServer
 
 DRAINS = {
-    "drain": ("--transport=curl",),  # the fast one, by the name that every release knows
-    "one-endpoint": ("--transport=curl", "--subscriptions=1"),
+    "drain": ("--transport=native",),
+    "one-endpoint": ("--transport=native", "--subscriptions=1"),
 }
 PARTS = (
     "transaction",

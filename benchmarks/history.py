@@ -3,8 +3,6 @@
 Usage: ``python benchmarks/history.py --deliveries 1000000``, with FENCEPOST_DATABASE_URL,
 FENCEPOST_KEYS and FENCEPOST_ENDPOINT_KEYS set. A worker started on the result will try to send its
 pending deliveries.
-
-If the database is in a fleet, all nodes are filled: each customer is a tenant on one of them.
 """
 
 import argparse
@@ -13,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import UUID, uuid5
@@ -45,7 +43,6 @@ from fencepost.events import glob_to_sql_like
 from fencepost.ids import uuid7
 from fencepost.settings import Settings
 from fencepost.store.connections import DatabaseRole, connect
-from fencepost.store.fleet import read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.schema import head_revision
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.dead_groups import recount_dead_letters
@@ -69,8 +66,6 @@ _ACTIONS: Final = (
 )  # fmt: skip
 _ACTORS: Final = ("user dana", "user kim", "user noor", "token ci", "token backoffice")
 
-_REPLICATION_TIMEOUT_SECONDS: Final = 600
-
 
 @dataclass(slots=True)
 class Day:
@@ -86,41 +81,39 @@ class Day:
     rollups: list[bytes] = field(default_factory=list)
 
 
-def _write_days(writers: Sequence[Writer], plan: Plan, *, show: Callable[[int], None]) -> int:
+def _write_days(
+    conn: Connection[Any], plan: Plan, writer: Writer, *, show: Callable[[int], None]
+) -> int:
     """Generate each day while the previous one is being copied. Return the number of deliveries."""
     made = 0
-    with ThreadPoolExecutor(len(writers)) as threads:
-        running: list[Future[None]] = []
+    with ThreadPoolExecutor(1) as thread:
+        copying: Future[None] | None = None
         for ends_at, times in plan.days_and_events():
             for at in times:
-                customer = plan.customer(at)
-                writers[customer[0].node].add_event(customer, at)
-            days = [(writer.conn, writer.take_day(ends_at)) for writer in writers]
-            for each in running:
-                each.result()
-            running = [threads.submit(_copy_day, conn, day) for conn, day in days]
-            made += sum(len(day.deliveries) for _, day in days)
+                writer.add_event(plan.customer(at), at)
+            day = writer.take_day(ends_at)
+            if copying:
+                copying.result()
+            copying = thread.submit(_copy_day, conn, day)
+            made += len(day.deliveries)
             show(made)
-        for each in running:
-            each.result()
+        if copying:
+            copying.result()
     return made
 
 
 class Writer:
-    """Generates one database's rows."""
+    """Generates the rows."""
 
-    def __init__(self, conn: Connection[Any], node: int, plan: Plan, keyring: Keyring) -> None:
+    def __init__(self, plan: Plan, keyring: Keyring) -> None:
         edge = plan.until - int(MINUTE_ROLLUP_RETENTION.total_seconds()) * 1_000_000
-        self.conn: Final = conn
         self.folded_upto: Final = edge - edge % HOUR
         self._plan: Final = plan
         self._keyring: Final = keyring
         self._figures: Final = Rollups(
             [each.id for each in plan.all], minutes_from=self.folded_upto
         )
-        self.simulator: Final = Simulator(plan, self._figures, node)
-        self.subscriptions: Final = [each for each in plan.all if each.node == node]
-        self.replays: Final = [r for r in plan.replays if plan.all[r.subscription].node == node]
+        self.simulator: Final = Simulator(plan, self._figures)
         self._fields: Final = [uuid(each.id) for each in plan.all]
         self._day = Day()
         self.position = 0
@@ -222,29 +215,17 @@ def _payload(event_type: str, number: int) -> bytes:
     }).encode()  # fmt: skip
 
 
-def _write_subscriptions(conns: Sequence[Connection[Any]], plan: Plan, keyring: Keyring) -> None:
-    """Insert the tenants, subscriptions and signing secrets, and wait for their copies."""
-    owner = conns[0]
-    names = [node.name for node in read_fleet(owner)]
+def _write_subscriptions(conn: Connection[Any], plan: Plan, keyring: Keyring) -> None:
+    """Insert the tenants, subscriptions and signing secrets."""
     tenants = [
-        row(text(sub.tenant), text(names[sub.node]), timestamp(sub.created_at))
-        for sub, *_ in plan.customers
-        if sub.tenant
+        row(text(sub.tenant), timestamp(sub.created_at)) for sub, *_ in plan.customers if sub.tenant
     ]
-    with owner.transaction():
-        copy(owner, "webhook_tenants", "id node created_at", tenants)
+    with conn.transaction():
+        copy(conn, "webhook_tenants", "id created_at", tenants)
         rows = [_subscription_row(sub, keyring) for sub in plan.all]
-        copy(owner, "webhook_subscriptions", _SUBSCRIPTION_COLUMNS, rows)
+        copy(conn, "webhook_subscriptions", _SUBSCRIPTION_COLUMNS, rows)
         secrets = [_secret(sub, keyring) for sub in plan.all]
-        copy(owner, "webhook_signing_secrets", "id subscription_id sealed created_at", secrets)
-    wait_for_copies(conns)
-    for conn in conns[1:]:  # a copy counts from its arrival, which would be after the history
-        conn.execute(
-            "UPDATE webhook_subscriptions s SET created_at = t.at, updated_at = t.at"
-            " FROM (SELECT unnest(%s::uuid[]), to_timestamp(unnest(%s::float8[]))) AS t (id, at)"
-            " WHERE s.id = t.id",
-            ([UUID(bytes=sub.id) for sub in plan.all], [sub.created_at / 1e6 for sub in plan.all]),
-        )
+        copy(conn, "webhook_signing_secrets", "id subscription_id sealed created_at", secrets)
 
 
 def _subscription_row(sub: Subscription, keyring: Keyring) -> bytes:
@@ -275,7 +256,7 @@ def _write_workers(conn: Connection[Any], plan: Plan, simulator: Simulator) -> N
         cur.executemany(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state,"
             " started_at, beat_at, revision)"
-            " VALUES (%s, %s, %s, 'curl', 1000, %s, to_timestamp(%s), to_timestamp(%s), %s)",
+            " VALUES (%s, %s, %s, 'native', 1000, %s, to_timestamp(%s), to_timestamp(%s), %s)",
             [
                 (name, node, __version__, "running" if runs else "stopped", began / 1e6,
                  (plan.until if runs else began + 3 * 86_400_000_000) / 1e6, head_revision())
@@ -287,7 +268,7 @@ def _write_workers(conn: Connection[Any], plan: Plan, simulator: Simulator) -> N
 def _write_replays(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     """Insert the bulk replays, all of them complete."""
     rows, parts, simulator = [], [], writer.simulator
-    for replay in writer.replays:
+    for replay in plan.replays:
         count = simulator.requeued[replay.id]
         of = UUID(bytes=plan.all[replay.subscription].id)
         scope = {"sub": [str(of)], "state": ["dlq"]}
@@ -328,7 +309,7 @@ def _write_discards(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
                 (uuid7(replay.at // 1000, plan.rng.randbytes(10)),
                  *[writer.simulator.requeued[replay.id]] * 2, *[replay.actor] * 2,
                  UUID(bytes=replay.id))
-                for replay in writer.replays
+                for replay in plan.replays
             ],
         )  # fmt: skip
 
@@ -338,7 +319,7 @@ def _actions(plan: Plan) -> Iterator[bytes]:
     rng = plan.rng
     times = sorted(
         plan.start + int(rng.random() * (plan.until - plan.start))
-        for _ in range(max(50, plan.deliveries // 500 // plan.nodes))
+        for _ in range(max(50, plan.deliveries // 500))
     )
     for at in times:
         action = rng.choice(_ACTIONS)
@@ -387,45 +368,25 @@ def log(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-@contextmanager
-def connect_to_nodes(settings: Settings, role: DatabaseRole) -> Iterator[list[Connection[Any]]]:
-    """Connect to each node of the configured database's fleet, the owner first, or just to it."""
-    with ExitStack() as stack:
-
-        def connect_to(url: str) -> Connection[Any]:
-            conn = connect(url, role=role, schema=settings.schema, name="fencepost benchmark")
-            stack.enter_context(conn).execute("SET statement_timeout = 0")
-            return conn
-
-        own = connect_to(url := settings.database_url or "")
-        yield [own if node.is_here else connect_to(node.url(url)) for node in read_fleet(own)] or [
-            own
-        ]
-
-
-def wait_for_copies(conns: Sequence[Connection[Any]]) -> None:
-    """Wait until the other nodes have what was committed on the first."""
-    mark = write_replication_mark(conns[0]) or 0
-    if not all(
-        wait_for_replication(conn, mark, seconds=_REPLICATION_TIMEOUT_SECONDS) for conn in conns[1:]
-    ):
-        raise BenchmarkError("changes do not reach every node; see: fencepost node list")
+def connect_without_timeout(settings: Settings, role: DatabaseRole) -> Connection[Any]:
+    """Connect to the configured database, for statements that take long."""
+    url = settings.database_url or ""
+    conn = connect(url, role=role, schema=settings.schema, name="fencepost benchmark")
+    conn.execute("SET statement_timeout = 0")
+    return conn
 
 
 def make_history(
-    conns: Sequence[Connection[Any]], plan: Plan, settings: Settings, *, show: Callable[[int], None]
+    conn: Connection[Any], plan: Plan, settings: Settings, *, show: Callable[[int], None]
 ) -> int:
     """Write a history and return its number of deliveries. Needs the owner role and autocommit."""
-    if conns[0].execute("SELECT FROM webhook_subscriptions LIMIT 1").fetchone():
+    if conn.execute("SELECT FROM webhook_subscriptions LIMIT 1").fetchone():
         raise BenchmarkError("this database already has subscriptions; use an empty one")
-    _write_subscriptions(conns, plan, settings.endpoint_keyring())
-    writers = [Writer(conn, node, plan, settings.keyring()) for node, conn in enumerate(conns)]
-    with ExitStack() as stack:
-        for conn in conns:
-            stack.enter_context(bulk_loading(conn))
-        made = _write_days(writers, plan, show=show)
-    for writer in writers:
-        _finish(writer.conn, plan, writer)
+    _write_subscriptions(conn, plan, settings.endpoint_keyring())
+    writer = Writer(plan, settings.keyring())
+    with bulk_loading(conn):
+        made = _write_days(conn, plan, writer, show=show)
+    _finish(conn, plan, writer)
     return made
 
 
@@ -438,7 +399,7 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         copy(conn, "webhook_operator_actions", columns, _actions(plan))
         _mark_rolled_up(conn, plan, writer)
     conn.execute("VACUUM (ANALYZE)")
-    _open_incidents(conn, plan, writer)
+    _open_incidents(conn, plan)
     with conn.transaction():
         position = recount_dead_letters(conn)
         while position:
@@ -450,9 +411,9 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         rollups.write_half_hour_sums(conn)
 
 
-def _open_incidents(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
+def _open_incidents(conn: Connection[Any], plan: Plan) -> None:
     """Record the trouble of the last minutes, since no worker has followed the trail."""
-    down = [sub.id.hex() for sub in writer.subscriptions if sub.down_since]
+    down = [sub.id.hex() for sub in plan.all if sub.down_since]
     conn.execute(_OPEN_INCIDENTS, {"down": down, "until": plan.until / 1e6})
     conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
     conn.execute("ANALYZE webhook_incidents")
@@ -498,13 +459,14 @@ def main() -> int:
     parser.add_argument("--deliveries", type=int, default=1_000_000)
     parser.add_argument("--subscriptions", type=int, default=10_000)
     parser.add_argument("--days", type=int, default=365)
+    parser.add_argument("--tenants", action="store_true", dest="has_tenants")
     args = parser.parse_args()
     try:
         settings = Settings.load(require=("database_url", "keys", "endpoint_keys"))
-        with connect_to_nodes(settings, "owner") as conns:
-            plan = Plan(**vars(args), nodes=len(conns), until=time.time_ns() // 1000)
+        with connect_without_timeout(settings, "owner") as conn:
+            plan = Plan(**vars(args), until=time.time_ns() // 1000)
             began = time.monotonic()
-            made = make_history(conns, plan, settings, show=lambda n: log(f"{n:,} deliveries"))
+            made = make_history(conn, plan, settings, show=lambda n: log(f"{n:,} deliveries"))
             log(f"{made:,} deliveries in {time.monotonic() - began:.0f} s")
     except FencepostError as error:
         log(f"history: {error}")

@@ -142,7 +142,6 @@ class Subscription:
     removed_at: int | None
     down_since: int | None
     tenant: str | None = None
-    node: int = 0  # which database has its history
 
 
 def make_customers(
@@ -223,7 +222,7 @@ class Plan:
     days: int = 365
     subscriptions: int = 10_000
     most_attempts: int = 1000  # of the last subscription, which gets very long trails
-    nodes: int = 1  # with several, each customer is a tenant on one of them
+    has_tenants: bool = False  # whether each customer is a tenant
     seed: int = 1
     rng: random.Random = field(init=False, repr=False)
 
@@ -250,15 +249,9 @@ class Plan:
             until=self.until,
             most_attempts=self.most_attempts,
         )
-        if self.nodes == 1:
+        if not self.has_tenants:
             return customers
-        # Each tenant goes to the node with the least traffic so far.
-        traffic, tenants = [0.0] * self.nodes, []
-        for rank, customer in enumerate(customers):
-            node = traffic.index(min(traffic))
-            traffic[node] += (1 + len(customer)) / (rank + 1)
-            tenants.append([replace(sub, tenant=customer[0].name, node=node) for sub in customer])
-        return tenants
+        return [[replace(sub, tenant=each[0].name) for sub in each] for each in customers]
 
     @cached_property
     def replays(self) -> Sequence[Replay]:
@@ -551,10 +544,9 @@ class Delivery:
 
 
 class Simulator:
-    """Decides each delivery's outcome on a node, and collects replay totals and fenced writes."""
+    """Decides each delivery's outcome, and collects replay totals and fenced writes."""
 
-    def __init__(self, plan: Plan, figures: rows.Rollups, node: int) -> None:
-        self._hosts: Final = range(node, max(_HOSTS, plan.nodes), plan.nodes)
+    def __init__(self, plan: Plan, figures: rows.Rollups) -> None:
         self._plan: Final = plan
         self._figures: Final = figures
         self._rng: Final = plan.rng
@@ -591,7 +583,7 @@ class Simulator:
     def worker_at(self, at: int, host: int | None = None) -> str:
         """Return the id of a worker running at this time. Workers restart every few days."""
         if host is None:
-            host = self._hosts[int(self._rng.random() * len(self._hosts))]
+            host = int(self._rng.random() * _HOSTS)
         period = (at - self._plan.start) // _WORKER_LIFETIME
         return f"worker-{host}-{(period * 2_654_435_761 + host) % 0x1000000:06x}"
 
@@ -601,7 +593,7 @@ class Simulator:
         workers = []
         for period in range(max(0, last - 2), last + 1):
             began = self._plan.start + period * _WORKER_LIFETIME
-            for host in self._hosts:
+            for host in range(_HOSTS):
                 name = self.worker_at(began, host)
                 workers.append((name, f"worker-{host}", began, period == last))
         return workers

@@ -2,7 +2,7 @@
 
 ``python benchmarks/pages.py`` generates its own history. With ``--here`` it uses the one that
 ``history.py`` wrote to the configured database, and sets that database's clock back to match. With
-``--nodes`` the history is spread over a fleet and has tenants, so the portal is timed too.
+``--tenants`` each customer of the history is a tenant, so the portal is timed too.
 """
 
 import argparse
@@ -21,10 +21,9 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import zip_longest
 from pathlib import Path
 from typing import Any, ClassVar, Final, LiteralString
 from urllib.parse import urlencode, urlsplit
@@ -33,7 +32,6 @@ from uuid import UUID
 import psycopg
 from flask import Flask
 from history_model import Plan as HistoryPlan
-from nodes import embedded_fleet
 from portal import PAGES, URLS, Portal
 from psycopg import Connection, sql
 from psycopg.abc import Params
@@ -41,7 +39,7 @@ from sqlalchemy import event
 from werkzeug.exceptions import HTTPException
 from werkzeug.routing import Rule
 
-from fencepost.bench.database import temporary_database
+from fencepost.bench.database import BenchmarkDatabase, benchmark_environ, temporary_database
 from fencepost.bench.plan import BenchmarkPlan
 from fencepost.dashboard import create_app
 from fencepost.dashboard.auth import is_portal_only_view
@@ -50,22 +48,23 @@ from fencepost.dashboard.ui.periods import COMPARISON_PERIOD_LABELS
 from fencepost.dashboard.ui.window import SINCE_LAST_SUCCESS_CHOICE
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
-from fencepost.shapes import NODES_AWAY
 from fencepost.store.access import identities, logins
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.subscriptions import add_subscription
+from fencepost.store.schema import migrate
 from fencepost.subscriptions.spec import parse_subscription_spec
 from history import (
     BenchmarkError,
-    connect_to_nodes,
+    connect_without_timeout,
     continue_clock,
     fetch_row,
     log,
     make_history,
-    wait_for_copies,
 )
 
+_KEYS: Final = ("FENCEPOST_KEYS", "FENCEPOST_ENDPOINT_KEYS", "FENCEPOST_SECRET_KEY")
 _SAMPLE_LIMIT: Final = {"each": 8}
 
 _DELIVERIES: Final[Mapping[str, LiteralString]] = {
@@ -122,7 +121,6 @@ SELECT id, dead_at FROM webhook_deliveries
  ORDER BY dead_at LIMIT 1"""
 
 Query = Mapping[str, str]
-Nodes = Sequence[Connection[Any]]  # the owner first
 
 _NOT_MEASURED: Final = {
     "assets.static_file": "a file", "assets.favicon": "a file", "assets.robots": "a file",
@@ -186,7 +184,7 @@ class Samples:
     deliveries: Mapping[str, Sequence[UUID]]
     subscriptions: Mapping[str, Sequence[UUID]]
     signers: Mapping[str, Sequence[UUID]]  # subscriptions with a public key
-    tenants: Mapping[str, Sequence[str]]  # only a fleet's history has any
+    tenants: Mapping[str, Sequence[str]]  # only with --tenants
     replays: Sequence[UUID]
     discards: Sequence[UUID]
     incidents: Sequence[UUID]
@@ -199,23 +197,22 @@ class Samples:
     old_worker: str
 
 
-def read_samples(conns: Nodes) -> Samples:
-    """Pick samples of every kind that could make a page slow, from all nodes."""
-    conn = conns[-1]
+def read_samples(conn: Connection[Any]) -> Samples:
+    """Pick samples of every kind that could make a page slow."""
     deep_dead = fetch_row(conn, _DEEP_DEAD)
     running = "SELECT worker_id FROM webhook_workers WHERE state = 'running' LIMIT 1"
     claimer = "SELECT worker_id FROM webhook_delivery_attempts WHERE delivery_id = %s AND seq = 3"
-    oldest = _ids([conn], _DELIVERIES["old"])[0]
+    oldest = _ids(conn, _DELIVERIES["old"])[0]
     return Samples(
-        deliveries=_ids_by_kind(conns, _DELIVERIES),
-        subscriptions=_ids_by_kind(conns, _SUBSCRIPTIONS),
-        signers=_ids_by_kind(conns, {"": _SIGNERS}),
-        tenants=_ids_by_kind(conns, _TENANTS),
-        replays=_ids(conns, _REPLAYS),
-        discards=_ids(conns, _DISCARDS),
-        incidents=_ids(conns, _INCIDENTS),
-        users=_ids(conns, _USERS),
-        events=_ids(conns, _EVENTS),
+        deliveries=_ids_by_kind(conn, _DELIVERIES),
+        subscriptions=_ids_by_kind(conn, _SUBSCRIPTIONS),
+        signers=_ids_by_kind(conn, {"": _SIGNERS}),
+        tenants=_ids_by_kind(conn, _TENANTS),
+        replays=_ids(conn, _REPLAYS),
+        discards=_ids(conn, _DISCARDS),
+        incidents=_ids(conn, _INCIDENTS),
+        users=_ids(conn, _USERS),
+        events=_ids(conn, _EVENTS),
         deep=fetch_row(conn, _DEEP)[0],
         deep_dead=(deep_dead[0], deep_dead[1]),
         key=fetch_row(conn, _KEY)[0],
@@ -224,14 +221,15 @@ def read_samples(conns: Nodes) -> Samples:
     )
 
 
-def _ids_by_kind(conns: Nodes, queries: Mapping[str, LiteralString]) -> Mapping[str, Sequence[Any]]:
-    return {name: ids for name, query in queries.items() if (ids := _ids(conns, query))}
+def _ids_by_kind(
+    conn: Connection[Any], queries: Mapping[str, LiteralString]
+) -> Mapping[str, Sequence[Any]]:
+    return {name: ids for name, query in queries.items() if (ids := _ids(conn, query))}
 
 
-def _ids(conns: Nodes, query: LiteralString) -> list[Any]:
-    """Return the nodes' results in turns, without repeats."""
-    turns = zip_longest(*(conn.execute(query, _SAMPLE_LIMIT).fetchall() for conn in conns))
-    return list(dict.fromkeys(row[0] for turn in turns for row in turn if row))
+def _ids(conn: Connection[Any], query: LiteralString) -> list[Any]:
+    """Return a query's first column, without repeats."""
+    return list(dict.fromkeys(row[0] for row in conn.execute(query, _SAMPLE_LIMIT)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -480,8 +478,6 @@ class Site:
                     "POST", url, json.dumps(body), sent | {"Content-Type": "application/json"}
                 )
             response = conn.getresponse()
-            if response.getheader(NODES_AWAY):  # its time would leave out that node's work
-                return http.client.SERVICE_UNAVAILABLE, response.read().decode()
             if (location := response.getheader("Location", "")).startswith("/deliveries?"):
                 return self.get(location, headers)
             return response.status, response.read().decode()
@@ -533,7 +529,7 @@ def log_in(owner: Connection[Any]) -> Headers:
 
 def _add_signer(owner: Connection[Any], settings: Settings) -> None:
     """Add a subscription with a public key, which the history lacks."""
-    if _ids([owner], _SIGNERS):
+    if _ids(owner, _SIGNERS):
         return
     fields = {"name": "signer", "url": "https://hooks.example.com/", "event_types": ["no.event"]}
     spec = parse_subscription_spec(
@@ -587,25 +583,22 @@ def measure(settings: Settings, environ: Mapping[str, str], *, only: str, second
             db.engine, "connect", lambda dbapi, _: setattr(dbapi, "cursor_factory", _Recorder)
         )
     with (
-        connect_to_nodes(settings, "owner") as conns,
-        connect_to_nodes(settings, "dashboard") as (reader, *_),
+        connect_without_timeout(settings, "owner") as conn,
+        connect_without_timeout(settings, "dashboard") as reader,
         dashboard(environ) as site,
     ):
-        for conn in conns:
-            continue_clock(conn)
-        headers = log_in(conns[0])
-        _add_signer(conns[0], settings)
-        wait_for_copies(conns)
-        print(f"{_counts(conns)}\n  p50 ms  p95 ms  max ms      kB")
-        samples = read_samples(conns)
+        continue_clock(conn)
+        headers = log_in(conn)
+        _add_signer(conn, settings)
+        print(f"{_counts(conn)}\n  p50 ms  p95 ms  max ms      kB")
+        samples = read_samples(conn)
         cases = [*addresses(app, samples, settings.cookie_signing_key()), *reads_by_post(samples)]
         for kind, (tenant,) in samples.tenants.items():
-            cases += _as_tenant(site, conns, tenant, kind)
+            cases += _as_tenant(site, conn, tenant, kind)
         results = _time_all(app, site, headers, [c for c in cases if only in c.rule], seconds)
         results.sort(key=lambda timed: timed.p95, reverse=True)
-        if len(conns) == 1:  # statements on other nodes are not recorded
-            for timed in [each for each in results if each.address.body is None][:_PLANS_SHOWN]:
-                _explain(app, reader, timed.address.urls[0], headers)
+        for timed in [each for each in results if each.address.body is None][:_PLANS_SHOWN]:
+            _explain(app, reader, timed.address.urls[0], headers)
     _print_summary(results)
 
 
@@ -625,7 +618,7 @@ def _print_summary(results: Sequence[Timing]) -> None:
         )
     for timed in results:
         if timed.status >= http.client.INTERNAL_SERVER_ERROR:
-            print(f"Failed, or left out a node:\n{timed}")
+            print(f"Failed:\n{timed}")
 
 
 def _time_all(
@@ -662,15 +655,14 @@ def _time_all(
     return results
 
 
-def _as_tenant(site: Site, conns: Nodes, tenant: str, kind: str) -> Iterator[Address]:
+def _as_tenant(site: Site, owner: Connection[Any], tenant: str, kind: str) -> Iterator[Address]:
     """Yield the portal's pages and a bound token's requests."""
-    owner, base_url = conns[0], f"http://127.0.0.1:{site.port}"
+    base_url = f"http://127.0.0.1:{site.port}"
     with owner.transaction():
         name = f"bench-{time.time_ns()}"
         _, token = identities.create_token(owner, name, role="viewer", tenant=tenant, actor="bench")
         link = identities.make_portal_link(owner, tenant, base_url=base_url, actor="bench")
-    wait_for_copies(conns)
-    dead = next(row for c in conns for row in c.execute(_DEAD_OF_TENANT, (tenant,)))
+    dead = fetch_row(owner, _DEAD_OF_TENANT, tenant)
     ids = dict(zip(("delivery", "event", "sub"), dead, strict=True))
     with Portal(link.url) as portal:
         ids["replay"] = portal.draft_replay("-1d")
@@ -682,7 +674,7 @@ def _as_tenant(site: Site, conns: Nodes, tenant: str, kind: str) -> Iterator[Add
         )
 
 
-def _counts(conns: Nodes) -> str:
+def _counts(conn: Connection[Any]) -> str:
     """Return the planner's estimates, since counting would push the pages' data out of memory."""
     tables = {
         "deliveries": "webhook_deliveries",
@@ -691,10 +683,23 @@ def _counts(conns: Nodes) -> str:
         "subscriptions": "webhook_subscriptions",
     }
     rows = "SELECT reltuples FROM pg_class WHERE oid = %s::regclass"
-    return "\n".join(
-        ", ".join(f"{fetch_row(conn, rows, of)[0]:,.0f} {label}" for label, of in tables.items())
-        for conn in conns
-    )
+    return ", ".join(f"{fetch_row(conn, rows, of)[0]:,.0f} {label}" for label, of in tables.items())
+
+
+@contextmanager
+def _kept_database(folder: Path) -> Iterator[BenchmarkDatabase]:
+    """Run an embedded server whose data and keys stay in ``folder``."""
+    folder.mkdir(exist_ok=True)
+    folder.chmod(0o711)  # PostgreSQL may run as another user
+    with EmbeddedServer(folder / "home") as server:
+        migrate(server.url())
+        environ = benchmark_environ(BenchmarkPlan(), folder, server.url())
+        keys = folder / "keys.json"
+        if not keys.exists():
+            keys.touch(0o600)
+            keys.write_text(json.dumps({name: environ[name] for name in _KEYS}))
+        environ |= json.loads(keys.read_text())
+        yield BenchmarkDatabase(Settings.load(environ), environ, folder)
 
 
 def main() -> None:
@@ -703,8 +708,8 @@ def main() -> None:
     parser.add_argument("--full", action="store_true", help="10,000,000 deliveries, not 100,000")
     parser.add_argument("--only", default="", help="time only routes that contain this text")
     parser.add_argument("--here", action="store_true", help="use the configured database")
-    parser.add_argument("--nodes", type=int, default=1, help="spread the history over a fleet")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="for the servers, to reuse")
+    parser.add_argument("--tenants", action="store_true", help="make each customer a tenant")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="for the server, to reuse")
     parser.add_argument(
         "--seconds", type=float, default=math.inf, help="time every route, then what else fits"
     )
@@ -713,16 +718,15 @@ def main() -> None:
         settings = Settings.load(require=("database_url", "keys", "endpoint_keys", "secret_key"))
         measure(settings, os.environ, only=args.only, seconds=args.seconds)
         return
-    with ExitStack() as stack:
-        if args.nodes > 1 or args.keep:
-            database = stack.enter_context(embedded_fleet(args.nodes, folder=args.keep))[0]
-        else:
-            database = stack.enter_context(temporary_database(BenchmarkPlan(), say=log))
+    server = (
+        _kept_database(args.keep) if args.keep else temporary_database(BenchmarkPlan(), say=log)
+    )
+    with server as database:
         count, settings = 10_000_000 if args.full else 100_000, database.settings
-        plan = HistoryPlan(deliveries=count, nodes=args.nodes, until=time.time_ns() // 1000)
-        with connect_to_nodes(settings, "owner") as conns:
-            if not _ids(conns[-1:], "SELECT worker_id FROM webhook_workers LIMIT %(each)s"):
-                make_history(conns, plan, settings, show=lambda n: log(f"{n:,} deliveries"))
+        plan = HistoryPlan(deliveries=count, has_tenants=args.tenants, until=time.time_ns() // 1000)
+        with connect_without_timeout(settings, "owner") as conn:
+            if not _ids(conn, "SELECT worker_id FROM webhook_workers LIMIT %(each)s"):
+                make_history(conn, plan, settings, show=lambda n: log(f"{n:,} deliveries"))
         measure(settings, database.environ, only=args.only, seconds=args.seconds)
 
 

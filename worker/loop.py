@@ -201,7 +201,6 @@ class ReconnectingDbConnection:
 
     Threads may share it. A thread that has waited too long for it opens an extra connection, up
     to ``max_connections``. Beyond that threads take turns, so none may borrow twice at a time.
-    ``on_connect`` is called with each new connection before a step gets it.
     """
 
     def __init__(
@@ -214,12 +213,10 @@ class ReconnectingDbConnection:
         prefers_indexes: bool = False,
         patience: float = 0,
         max_connections: int = sys.maxsize,
-        on_connect: Callable[[Connection[Any]], None] | None = None,
     ) -> None:
         self._open_connection: Callable[[], Connection[Any]] = lambda: connect(
             url, role="worker", schema=schema, name=name, statement_limit=statement_limit
         )
-        self._on_connect = on_connect
         self._max_wait_seconds = patience
         self._connection_returned = threading.Condition()
         self._idle: list[Connection[Any]] = []  # a stack: the most recently used is taken first
@@ -248,8 +245,6 @@ class ReconnectingDbConnection:
             try:
                 if is_new and self._prefers_indexes:
                     force_index_scans(conn)
-                if is_new and self._on_connect:
-                    self._on_connect(conn)
                 yield conn
             except psycopg.Error as error:
                 if conn.closed or conn.broken or is_database_outage(error):

@@ -13,16 +13,7 @@ from fencepost.store.history import expiry
 from fencepost.store.history.events import arrange_ref_buckets
 from fencepost.store.history.old_records import BATCH_SIZE_BY_KIND
 from fencepost.store.sending.fanout import correct_future_times
-from fencepost.worker.jobs import (
-    Job,
-    bulk,
-    fleet,
-    health,
-    in_batches,
-    payload_checks,
-    reindex,
-    upkeep,
-)
+from fencepost.worker.jobs import Job, bulk, health, in_batches, payload_checks, reindex, upkeep
 from fencepost.worker.jobs.batch_size import BatchSize
 from fencepost.worker.jobs.deferrals import ReviewDeferralsStep, follow_rests
 from fencepost.worker.jobs.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
@@ -33,7 +24,7 @@ from fencepost.worker.sending import heartbeat, routes
 from fencepost.worker.sending.claim import ReplayThrottle
 from fencepost.worker.sending.in_flight import LeaseRegistry
 
-SHARED_THREADS: Final = ("background", "upkeep", "alerts", "reports")
+SHARED_THREADS: Final = ("background", "upkeep", "alerts")
 """The threads whose jobs take turns. Any other has one job, which runs at once if it is woken."""
 
 
@@ -55,10 +46,8 @@ def list_jobs(
     sources: SourceLeasesStep,
 ) -> list[Job]:
     """Return every job but mail. The worker passes in the steps that it also uses itself."""
-    url = settings.database_url or ""
-    schema = settings.schema
     keep = timedelta(days=settings.retention_days)
-    producer = Producer(keyring, schema, settings.node_name)
+    producer = Producer(keyring, settings.schema, settings.node_name)
     alert_seconds = alerts.EVALUATION_INTERVAL.total_seconds()
     rollup_seconds = upkeep.STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
 
@@ -88,18 +77,15 @@ def list_jobs(
     slowdowns = heartbeat.RecordSlowedSubscriptionsStep(
         db, worker_id=worker_id, in_flight=in_flight, clock=clock
     )
-    moves = fleet.RecoverTenantMovesStep(db, url=url, schema=schema, worker_id=worker_id)
-    settling = health.SettleIncidentsStep(db, url=url, schema=schema)
+    settling = health.SettleIncidentsStep(db)
     alerting = partial(
         health.update_alerts,
         db,
         producer=producer,
         keep=keep,
         incidents=incidents,
-        url=url,
         emails=settings.alert_emails,
     )
-    reports = fleet.SyncWithOwnerNodeStep(db, url=url, schema=schema)
 
     jobs = [
         Job("schema checks", checks, "checks", every=payload_checks.IDLE_POLL_SECONDS),
@@ -125,12 +111,10 @@ def list_jobs(
         Job("routes", failing_routes, "upkeep", every=routes.ROUTE_POLL_SECONDS, idle=300),
         Job("notices", notices, "upkeep", every=alert_seconds),
         Job("slowdowns", slowdowns, "upkeep", every=heartbeat.SLOWDOWN_REPORT_INTERVAL_SECONDS),
-        Job("moves", moves, "upkeep", every=fleet.UNFINISHED_MOVE_POLL_SECONDS, idle=300),
         Job("idle check", idle_check, "upkeep", every=1, in_any_environment=True),
-        # Jobs that wait for every node, or for the owner, delay no local ones.
+        # Jobs that read much have their own thread, so that they delay no quick ones.
         Job("accounts", settling, "alerts", every=60, idle=300),
         Job("alerts", alerting, "alerts", every=alert_seconds),
-        Job("fleet reports", reports, "reports", every=2, idle=300),
         Job(
             "sources",
             sources,

@@ -9,9 +9,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from psycopg import Connection
 from psycopg.errors import ReadOnlySqlTransaction
 
 from fencepost import __version__
@@ -31,7 +30,6 @@ from fencepost.systemd import SystemdNotifier
 from fencepost.worker import metrics, schedule
 from fencepost.worker.budget import divide_budget
 from fencepost.worker.jobs import BackgroundJobSupervisor, Job
-from fencepost.worker.jobs.fleet import fetch_holds
 from fencepost.worker.jobs.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.jobs.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.jobs.reindex import RebuildIndexesStep
@@ -100,8 +98,8 @@ class Worker:
         self._lease = timedelta(seconds=settings.lease_seconds)
         self._rng = random.SystemRandom()
         self._connections: list[ReconnectingDbConnection] = []
-        self._send_db = self._make_step_connection("send", prefers_indexes=True, sends=True)
-        self._fan_out_db = self._make_step_connection("fanout", prefers_indexes=True, sends=True)
+        self._send_db = self._make_step_connection("send", prefers_indexes=True)
+        self._fan_out_db = self._make_step_connection("fanout", prefers_indexes=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
         self._relay_db = self._make_step_connection("relay", prefers_indexes=True, patience=0.01)
         self._idle_detector = IdleDetector(
@@ -284,7 +282,6 @@ class Worker:
         settings = self._settings
         context = SharedRelayResources(
             db=self._relay_db,
-            url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
             environment=settings.environment,
             retention=timedelta(days=settings.retention_days),
@@ -375,7 +372,8 @@ class Worker:
         The status is 1 if an outage left outcomes unwritten; their leases expire and are reaped.
 
         Raises:
-            SchemaError: the database schema does not match this version.
+            SchemaError: the database schema does not match this version. If a migration causes that
+                while the worker runs, it drains first.
         """
         at_exit = ExitStack()
         try:
@@ -386,7 +384,9 @@ class Worker:
             # SIGCONT the kernel may deliver a pending SIGTERM to another thread, which would not
             # end the wait.
             while not stop.wait(1):
-                pass
+                if error := self._heartbeat.schema_error:
+                    self._drain_for_shutdown()
+                    raise error
             return self._drain_for_shutdown()
         finally:
             self._transport.close(wait=0)
@@ -523,7 +523,6 @@ class Worker:
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
-        sends: bool = False,
     ) -> ReconnectingDbConnection:
         if self._settings.database_url is None:
             raise ValueError("a worker needs a database URL")
@@ -535,15 +534,9 @@ class Worker:
             prefers_indexes=prefers_indexes,
             patience=patience,
             max_connections=1,
-            on_connect=self._fetch_holds if sends else None,
         )
         self._connections.append(db)
         return db
-
-    def _fetch_holds(self, conn: Connection[Any]) -> None:
-        # A copy from another environment must not contact that fleet.
-        if not self._jobs.wrong_environment:
-            fetch_holds(conn, url=self._settings.database_url or "", schema=self._settings.schema)
 
     def _close_idle_db_connections(self) -> None:
         # Keep one of each, since the database may have no more to give when work arrives.

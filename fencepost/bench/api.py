@@ -45,7 +45,7 @@ def run_api_benchmarks(
     if not parts:
         return {}
     port = find_unused_port()
-    token = db.run_fencepost_cli("token", "create", "bench", "--role", "admin")
+    token = db.run_fencepost_cli("token", "add", "bench", "--role", "admin")
     with (
         running_workers_and_api(db, plan.workers, port) as programs,
         closing(ApiCaller(port, token)) as caller,

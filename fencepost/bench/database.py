@@ -89,9 +89,6 @@ def temporary_database(
                 migrate(database_url, settings.schema)
             else:
                 environ.pop("PYTHONPATH", None)  # it could make the other release run this code
-                if "0.2.0" in run_fencepost_command(python, os.environ, "--version"):
-                    # Version 0.2.0 does not know TENANT_ALLOW_NETWORKS, and would refuse to start.
-                    del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]
                 run_fencepost_command(python, environ, "migrate")
             yield BenchmarkDatabase(settings, environ, folder, python, admin_url)
     finally:

@@ -39,7 +39,7 @@ ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
 )
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 # The number of deliveries that each HTTP transport sends in about ten seconds.
-_DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
+_DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000}
 _LIFETIME_EVENTS: Final = 10_000
 _OUTAGE_EVENTS: Final = 20_000
 OUTAGE_SECONDS: Final = 60.0
@@ -55,7 +55,7 @@ HANGING_SUBSCRIPTION_NAME: Final = "hanging"
 class BenchmarkPlan:
     """The parameters of a run. See ``fencepost bench --help``."""
 
-    transport: str = "curl"  # an alias of "native" that earlier Fencepost versions accept too
+    transport: str = "native"
     workers: int = 1
     parts: tuple[BenchmarkName, ...] = DEFAULT_BENCHMARKS
     deliveries: int = 20_000

@@ -66,7 +66,7 @@ def _run_one_traffic_benchmark(
     if traffic.rate and plan.rate:
         traffic = replace(traffic, rate=plan.rate)
     port = find_unused_port()
-    token = db.run_fencepost_cli("token", "create", part, "--role", "admin")
+    token = db.run_fencepost_cli("token", "add", part, "--role", "admin")
     with (
         running_customer_servers(db, plan, part, traffic) as servers,
         running_workers_and_api(servers.db, plan.workers, port) as programs,

@@ -1,7 +1,7 @@
 """Gives a database the demo's subscriptions, event types, history and portal links."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 from urllib.parse import urlsplit
 from uuid import UUID
 
@@ -32,24 +32,11 @@ from fencepost.store.configuration.event_types import import_event_types, list_e
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.tenants import update_tenant
 from fencepost.store.connections import DatabaseRole
-from fencepost.store.fleet import read_fleet
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import (
     SubscriptionSpec,
     parse_subscription_change,
     parse_subscription_spec,
-)
-
-_LEGACY_SUBSCRIPTION_NAMES: Final = frozenset(
-    {  # subscriptions made by the demos of versions 0.2 and 0.3
-        "demo-well",
-        "demo-flaky",
-        "demo-down",
-        "demo-acme-billing",
-        "demo-acme-flaky",
-        "demo-globex-billing",
-        "demo-globex-down",
-    }
 )
 
 
@@ -59,7 +46,6 @@ def seed_database(
     receivers: ReceiverServer,
     *,
     actor: str,
-    say: Callable[[str], None],
 ) -> None:
     """Write the subscriptions, the catalogue and the history."""
     keys = DatabaseKeyStore(settings, "dashboard")
@@ -71,13 +57,9 @@ def seed_database(
         for tenant, name in NAME_BY_TENANT.items():
             update_tenant(conn, tenant, {"name": name}, actor=actor)
         seed_event_catalogue(conn, actor=actor)
-        is_fleet = bool(read_fleet(conn))
     dashboard_url = dashboard_url_from_bind(settings)
     receivers.back_url = f"{dashboard_url}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
     receivers.save_port_and_down_flag()
-    if is_fleet:
-        say("A fleet gets no generated history.")
-        return
     payload_keyring = settings.keyring(keys)
     inputs = HistoryInputs(
         ids, receivers.url, payload_keyring, keyring, settings.lease_seconds, receivers.is_down
@@ -172,8 +154,7 @@ def _is_of_a_demo(subscription: Subscription) -> bool:
     """Return whether an earlier version's demo may have made a subscription."""
     url = urlsplit(subscription.endpoint_masked)
     path = f"/demo/{subscription.tenant}/{subscription.name}"
-    is_ours = (url.hostname, url.path) == ("127.0.0.1", path)
-    return is_ours or subscription.name in _LEGACY_SUBSCRIPTION_NAMES
+    return (url.hostname, url.path) == ("127.0.0.1", path)
 
 
 def _find_demo_endpoint(subscription: Subscription) -> DemoEndpoint | None:

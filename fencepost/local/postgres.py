@@ -267,12 +267,11 @@ def _make_private_folder(home: Path) -> None:
 def _ensure_role_and_database(url: str) -> None:
     """Create the login and the database, each if it is missing: a start may have been cut short."""
     with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
-        query = "SELECT rolcreatedb FROM pg_roles WHERE rolname = %s"
+        query = "SELECT 1 FROM pg_roles WHERE rolname = %s"
         row = conn.execute(query, [OWNER_ROLE_NAME]).fetchone()
         if row is None:
-            conn.execute(f"CREATE ROLE {OWNER_ROLE_NAME} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
-        elif row == (False,):  # an older Fencepost created the role without CREATEDB
-            conn.execute(f"ALTER ROLE {OWNER_ROLE_NAME} CREATEDB")
+            conn.execute(f"CREATE ROLE {OWNER_ROLE_NAME} LOGIN CREATEROLE NOSUPERUSER")
+        conn.execute(f"ALTER ROLE {OWNER_ROLE_NAME} CREATEDB")
         # ADMIN OPTION lets a migration grant pg_read_all_stats to other roles: see
         # fencepost/store/installation/rights.py.
         conn.execute(f"GRANT pg_read_all_stats TO {OWNER_ROLE_NAME} WITH ADMIN OPTION")

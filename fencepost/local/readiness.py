@@ -38,8 +38,8 @@ def require_usable(root: Path) -> None:
     for path in (program_path(), Path(sys.executable), Path(__file__)):
         if any(path.resolve().is_relative_to(root / each) for each in _HIDDEN_FROM_SERVICES):
             raise SettingsError(
-                f"the services cannot read {path.resolve()}; install Fencepost with the system's"
-                " Python into /opt/fencepost, as in docs/guides/production.md"
+                f"the services cannot read {path.resolve()}; install Python and Fencepost into"
+                " /opt, as in docs/guides/production.md"
             )
     require_readable(root, _list_program_files())
 

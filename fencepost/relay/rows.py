@@ -174,8 +174,7 @@ def _check_names(event_type: str, tenant: str | None, content_type: str, codec: 
 def _validate_fields(row: Row, rules: EventValidationRules) -> ValidatedRow:
     content_type = events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
     _check_names(row.event_type, row.tenant, content_type, rules.codec)
-    # The event id is the default idempotency key. A move copies a tenant's idempotency keys before
-    # its events, so the new node also recognises a row that was already relayed.
+    # The event id is the default idempotency key.
     idempotency_key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
     events.check_idempotency_key(idempotency_key)
     has_both_payloads = row.payload is not None and row.binary_payload is not None

@@ -202,7 +202,7 @@ class Source:
 _ADVICE_BY_STATE: Final = {
     SourceState.PAUSED: "run `fencepost source resume {name}`",
     SourceState.FAILING: "workers keep trying, and go on by themselves once that is fixed",
-    SourceState.UNREAD: "start a worker of version 0.5 or later; in a fleet, on the owner",
+    SourceState.UNREAD: "start a worker",
     SourceState.BEHIND: "if the backlog does not shrink, check the load of both databases",
 }
 

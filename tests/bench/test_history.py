@@ -48,7 +48,7 @@ def _fill(conn, settings) -> None:
     # The end time is fixed, because the whole history depends on it.
     until = int(datetime(2026, 10, 1, 22, 30, tzinfo=UTC).timestamp()) * 1_000_000
     plan = Plan(deliveries=4000, subscriptions=40, days=20, most_attempts=30, until=until)
-    made = make_history([conn], plan, settings, show=lambda _: None)
+    made = make_history(conn, plan, settings, show=lambda _: None)
     assert made == pytest.approx(4000, rel=0.1)
     continue_clock(conn)
 

@@ -43,7 +43,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a shared commit accepts a revoked token",
-        "migrations/sql/0117_tracestate.sql",
+        "migrations/sql/0136_functions.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
         ("tests/dashboard/api/test_fast_path.py",),
@@ -51,7 +51,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0124_fan_out.sql",
+            "migrations/sql/0136_functions.sql",
             condition,
             "true",
             ("tests/worker/sending/fanout/test_direct_leases.py",),
@@ -65,7 +65,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
-        "migrations/sql/0124_fan_out.sql",
+        "migrations/sql/0136_functions.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
         ("tests/worker/sending/fanout/test_between_read_and_write.py",),
@@ -487,9 +487,9 @@ FAULTS: Final = [
     ),
     Fault(
         "a test is retried",
-        "worker/sending/send.py",
-        "1 if claimed.is_test else claimed.max_attempts",
-        "claimed.max_attempts",
+        "migrations/sql/0127_fast_clock.sql",
+        "CASE WHEN fencepost_is_test(e.event_type) THEN 1 ELSE s.max_attempts END",
+        "s.max_attempts",
         (_TEST_EVENTS,),
     ),
     Fault(
@@ -634,7 +634,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out leases a discarded event",
-        "migrations/sql/0124_fan_out.sql",
+        "migrations/sql/0136_functions.sql",
         "slots := 0;",
         "NULL;",
         ("tests/worker/outages/test_unsent_discards.py",),
@@ -708,13 +708,6 @@ FAULTS: Final = [
         "SELECT p.is_discarded",
         "SELECT false",
         ("tests/relay/test_unsent_rows.py",),
-    ),
-    Fault(
-        "a node that returns sends before it knows of a hold",
-        "worker/jobs/fleet.py",
-        "if hold not in standing:",
-        "if False:",
-        ("tests/fleet/test_sending_holds.py",),
     ),
     Fault(
         "one local error silences the alerts of all",
@@ -796,8 +789,8 @@ FAULTS: Final = [
     Fault(
         "a tenant is erased while a source has its rows",
         "fencepost/operations/tenants.py",
-        "if awaited is None or awaited:",
-        "if awaited is None:",
+        "if awaited := erasures.list_awaited_sources(ctx.conn, tenant.id):",
+        "if awaited := ():",
         ("tests/relay/test_erasure.py",),
     ),
     Fault(
@@ -834,13 +827,6 @@ FAULTS: Final = [
         "if False in answers:",
         "if False:",
         ("tests/relay/test_shared_ids.py",),
-    ),
-    Fault(
-        "a row passes as a repeat of an event that is moving",
-        "worker/relay/intake.py",
-        "if key and key.event_id == row.event_id:",
-        "if False:",
-        ("tests/fleet/test_relay.py",),
     ),
     Fault(
         "a changed kept row passes as a repeat",
@@ -971,7 +957,7 @@ FAULTS: Final = [
     Fault(
         "an import prunes what it did not make",
         "fencepost/operations/configuration/imported.py",
-        "return not is_left_out and self._was_imported(sub)",
+        "return not is_left_out and sub.id in self._ids",
         "return not is_left_out",
         ("tests/cli/test_import_again.py",),
     ),

@@ -37,7 +37,7 @@ def progress(fencepost, tenant="acme"):
 
 
 def remove(fencepost, tenant="acme"):
-    fencepost.run("tenant", "create", tenant)
+    fencepost.run("tenant", "add", tenant)
     fencepost.run("tenant", "remove", tenant, "--yes")
 
 
@@ -100,7 +100,7 @@ def test_a_tenant_that_is_created_again_keeps_its_new_rows(
     app.insert(tenant="acme")
     ours.drain(relay)
     remove(fencepost)
-    fencepost.run("tenant", "create", "acme")
+    fencepost.run("tenant", "add", "acme")
     kept = app.insert(tenant="acme")
     with monkeypatch.context() as patch:
         patch.setattr(erasures, "list_queued", lambda *_: [])
@@ -181,7 +181,7 @@ def test_possibly_old_row_is_refused_after_its_tenant_is_recreated(
     with psycopg.connect(app.url) as late:
         app.insert(tenant="acme", on=late, published_at="yesterday")
         remove(fencepost)
-        fencepost.run("tenant", "create", "acme")
+        fencepost.run("tenant", "add", "acme")
         if has_time:
             ours.drain(relay)
     ours.drain(relay)

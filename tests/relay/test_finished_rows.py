@@ -74,7 +74,7 @@ def test_scan_for_expired_rows_resumes_after_its_row_limit(app, ours, monkeypatc
     app.insert_many(7)
     app.insert(relayed_at="2001-01-01")
     outbox = SourceOutboxTable(app.conn, "public", clock=ours.clock)
-    params = OutboxReadParams([], 1000, None)
+    params = OutboxReadParams(1000, None)
     read = finished.read_rows_relayed_before(outbox, params, after=ID_BELOW_ALL_ROWS, before="now")
     assert (read.rows, read.stopped_at) == ([], 5)
     app.conn.execute("UPDATE fencepost_outbox SET relayed_at = 'infinity' WHERE id <= 7")

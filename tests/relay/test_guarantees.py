@@ -68,7 +68,7 @@ def test_tenant_pause_and_limits_apply_to_relayed_events(
             ).claimed
 
     records.subscription(tenant="acme")
-    fencepost.run("tenant", "update", "acme", limit, 1)
+    fencepost.run("tenant", "edit", "acme", limit, 1)
     fencepost.run("tenant", "pause", "acme")
     app.insert_many(5, tenant="'acme'")
     ours.drain(relay)
@@ -119,7 +119,7 @@ def test_detaching_a_copy_drops_its_sources_without_erasing_their_rows(app, ours
     app.insert("{")
     ours.drain(relay)
     app.insert(tenant="acme")
-    fencepost.run("tenant", "create", "acme")
+    fencepost.run("tenant", "add", "acme")
     fencepost.run("tenant", "remove", "acme", "--yes")
     fencepost.run("environment", "detach", "--yes", "--force", environment="staging")
     ours.tidy(relay)

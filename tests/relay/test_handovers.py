@@ -27,7 +27,6 @@ class Leases:
         self._clock = ours.clock
         context = SharedRelayResources(
             db=self.db,
-            url=ours.url,
             producer=Producer(ours.keyring),
             environment=None,
             retention=timedelta(days=30),

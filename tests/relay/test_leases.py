@@ -47,7 +47,7 @@ def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, 
     def take_over():
         with ours.db.borrow() as conn:
             ours.report(relay, lease=timedelta())
-            intake.store_fencing_token_on_node(conn, ours.take_lease("b"))
+            intake.store_fencing_token(conn, ours.take_lease("b"))
 
     freeze_before(monkeypatch, intake, "publish_rows", take_over)
     app.insert()
@@ -67,16 +67,16 @@ def test_worker_that_wakes_after_a_takeover_records_no_refusal(app, ours, relay,
 def test_new_fencing_token_exceeds_tokens_lost_in_a_restore(ours, relay, records):
     records.conn.execute("UPDATE webhook_sources SET fencing_token = 0, lease_expires_at = NULL")
     with ours.db.borrow() as conn:
-        intake.store_fencing_token_on_node(conn, ours.take_lease("b"))
+        intake.store_fencing_token(conn, ours.take_lease("b"))
         with pytest.raises(SourceLeaseLostError):
-            intake.store_fencing_token_on_node(conn, relay.lease)
+            intake.store_fencing_token(conn, relay.lease)
 
 
 def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ours, relay):
     app.insert()
     relay.valid_until = ours.clock() - 1
     relay()
-    assert (relay.list_open_connections(), app.count()) == ([], 1)
+    assert (relay._source.link, app.count()) == (None, 1)  # noqa: SLF001
 
 
 def test_worker_of_another_environment_relays_no_rows(app, ours, records):

@@ -194,8 +194,8 @@ FAULTS: Final = read("""
   system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
 27 is not vacuumed | an old snapshot keeps vacuum from removing dead rows
   system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
-28 is migrated while workers run | by every revision since 0.7.0; a column changes its type
-  system/chaos/upgrade: previous and current workers take over each others leases
+28 is migrated while workers run | by a later release, which shuts them out; a column changes its type
+  worker/worker: worker that a later migration shuts out drains and says to upgrade
   worker/worker_faults: worker keeps delivering after columns are altered or added
 29 has data that an older worker cannot read | a signature scheme and a payload of a later version
   worker/sending/known_failures: c07 unknown scheme or ciphertext version uses no attempt

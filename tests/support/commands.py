@@ -145,9 +145,7 @@ class Terminal:
     def follow(self, commands: str, shown: str) -> None:
         """Type commands and wait for the expected output, repeating read-only ones if needed."""
         self.type(commands)
-        is_look = commands.startswith(
-            ("fencepost delivery ", "fencepost node list", "fencepost source list")
-        )
+        is_look = commands.startswith(("fencepost delivery ", "fencepost source list"))
 
         def is_shown() -> bool:
             if self.shows(shown):

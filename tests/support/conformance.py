@@ -38,7 +38,6 @@ RELATED: Final = frozenset(
         "ids",  # exactly one of ids, code and all
         "user",  # user_name needs it
         "recipient",  # stricter than the format
-        "node",  # must be in the fleet
         "header_templates",  # a language of their own
         "success_statuses",  # must not be listed as failures too
     }

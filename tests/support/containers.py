@@ -129,9 +129,14 @@ def online(image: Image) -> Image:
         env[f"PIP_{name.upper().replace('-', '_')}"] = value
     mounts = {path: Path(path) for path in ("/etc/hosts", "/etc/resolv.conf")}
     if authorities := os.environ.get("PIP_CERT") or ssl.get_default_verify_paths().cafile:
-        env["PIP_CERT"] = "/run/mirror.pem"
+        env["PIP_CERT"] = env["MAMBA_SSL_VERIFY"] = "/run/mirror.pem"
         mounts[env["PIP_CERT"]] = Path(authorities)
     return replace(image, env={**env, **image.env}, mounts={**mounts, **image.mounts})
+
+
+def add_micromamba(image: Image, path: str = "/usr/local/bin/micromamba") -> None:
+    """Give an image this machine's micromamba, which is a single file."""
+    shutil.copy(shutil.which("micromamba"), image.at(path))
 
 
 def run_step(image: Image, script: str, arguments: Mapping[str, str]) -> None:
@@ -181,6 +186,8 @@ def build(clone: Path, folder: Path) -> dict[str, Image]:  # noqa: C901 - a case
                 image = replace(image, workdir=path)
             case ["COPY", ".", target]:
                 copy_context(clone, image.at(target))
+            case ["COPY", "--from=mambaorg/micromamba:2", "/bin/micromamba", target]:
+                add_micromamba(image, target)
             case ["COPY", records, source, target]:
                 origin = stages[records.removeprefix("--from=")]
                 shutil.copytree(origin.at(source), image.at(target), symlinks=True)

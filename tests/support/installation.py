@@ -69,7 +69,7 @@ class Fencepost:
 
     def open_api(self, url: str, role: str = "admin") -> HttpApi:
         """Return an API client with a new token."""
-        token = json.loads(self.run("token", "create", f"the {role}", "--role", role, "--json"))
+        token = json.loads(self.run("token", "add", f"the {role}", "--role", role, "--json"))
         api = open_api(url, token["token"])
         self.stack.callback(api.session.close)
         return api

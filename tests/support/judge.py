@@ -383,7 +383,7 @@ class Judge:
         """Check the operator's lists and the portal's list against the ledger."""
         ledger = self._ledger
         operator = self._screens.person(None)
-        self.check_banner(operator, operator.read("/events"))
+        self.check_banner(operator, operator.read("/deliveries"))
         for row in _ROW.findall(operator.read("/subscriptions")):
             has_failure = "/deliveries/" in row.partition('"Current failure"')[2]
             require(not (has_failure and "Healthy" in row), "healthy has no current failure", row)

@@ -29,7 +29,7 @@ def guide(name):
 
 def runbooks():
     """Return the guides that say what to do about each alert."""
-    return guide("monitoring") + guide("relay") + guide("fleet")
+    return guide("monitoring") + guide("relay")
 
 
 def follow_readme(first, second):

@@ -147,7 +147,6 @@ class Relaying:
         """Take a lease, and return its step."""
         at = SharedRelayResources(
             db=self.db,
-            url=self.url,
             producer=Producer(keyring or self.keyring),
             environment=environment,
             retention=timedelta(days=30),

@@ -1,9 +1,8 @@
-"""The statistics of a single database."""
+"""The statistics of a period."""
 
-from fencepost.store.each_node import sequential_node_reader
-from fencepost.store.statistics.figures import resolve_time_window, sum_stats_across_nodes
+from fencepost.store.statistics.figures import read_stats, resolve_time_window
 
 
 def read_time_window_stats(conn, *, sub=None, since=None, until=None, tenant=None):
     window = resolve_time_window(conn, since, until)
-    return sum_stats_across_nodes(sequential_node_reader(conn), window, sub, tenant)
+    return read_stats(conn, window, sub, tenant)

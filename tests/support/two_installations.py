@@ -72,11 +72,7 @@ def busy(make_site):
     receivers = SimpleNamespace(url="http://127.0.0.1:9009", is_down=True)
     receivers.save_port_and_down_flag = Mock()
     seed_database(
-        lambda role: connect(settings.database_url, role=role),
-        settings,
-        receivers,
-        actor="demo",
-        say=print,
+        lambda role: connect(settings.database_url, role=role), settings, receivers, actor="demo"
     )
     roll(site.records.conn)
     stop_time(site.records.conn, site.records.value("SELECT fencepost_now()"))

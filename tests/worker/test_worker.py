@@ -3,6 +3,7 @@
 import hashlib
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self
 from uuid import UUID
 
@@ -12,7 +13,7 @@ import standardwebhooks
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import KeyUnavailableError
+from fencepost.errors import KeyUnavailableError, SchemaError
 from fencepost.events import matches_idempotency_fingerprint
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch
@@ -389,6 +390,34 @@ def test_drain_finishes_requests_in_flight_and_starts_no_more(
         assert running.status == 0
     assert len(receiver.requests) == 1
     assert delivery_of(db, late) is None or delivery_of(db, late)[1] in ("ENCRYPTED", "RETRIED")  # type: ignore[index]
+
+
+def test_worker_that_a_later_migration_shuts_out_drains_and_says_to_upgrade(
+    db, db_url, settings, endpoint_keyring
+):
+    stop = threading.Event()
+    worker = Worker(settings(db_url, lease_seconds=3))
+    with Receiver(Answer(hold=True)) as receiver, ThreadPoolExecutor(1) as thread:
+        subscribe(db, endpoint_keyring, receiver.url)
+        running = thread.submit(worker.run, stop)
+        try:
+            event_id = publish(db)
+            receiver.wait_for(1)
+            db.execute(
+                "UPDATE fencepost_schema_version SET version_num = '9999', serves_from = '9999'"
+            )
+            state = "SELECT state FROM webhook_workers"
+            eventually(lambda: db.execute(state).fetchone() == ("draining",))
+            eventually(lambda: "fanout" not in {thread.name for thread in threading.enumerate()})
+            late = publish(db)
+            receiver.release()
+            with pytest.raises(SchemaError, match="upgrade Fencepost"):
+                running.result(60)
+        finally:
+            stop.set()
+    assert delivery_of(db, event_id)[1:] == ("DELIVERED", 1)
+    assert (delivery_of(db, late), len(receiver.requests)) == (None, 1)
+    assert db.execute(state).fetchone() == ("stopped",)
 
 
 @both_transports

@@ -1,26 +1,18 @@
 """Background steps for endpoints in trouble: incidents, and their alerts and notices."""
 
 import logging
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from datetime import timedelta
-from functools import partial
 from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.errors import WrongNodeError
-from fencepost.health.alerts import ThresholdBreach
-from fencepost.health.incidents import Incident
 from fencepost.health.messages import alert_to_mail_item
 from fencepost.models import DEFAULT_RETENTION
 from fencepost.producer import Producer
 from fencepost.publish import publish_internal_events
-from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
-from fencepost.store.fleet import Node, read_fleet
-from fencepost.store.fleet.asking import node_deadline
-from fencepost.store.fleet.nodes import open_node_connections
-from fencepost.store.health import accounts, alerts, mail, notices, tracking
+from fencepost.store.connections import set_short_lock_timeout
+from fencepost.store.health import alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.jobs.batch_size import BatchSize
@@ -30,18 +22,6 @@ log = logging.getLogger(__name__)
 
 _RETRY_SECONDS: Final = 2.0  # after finding the incidents locked or behind
 _POLLS_PER_RECHECK: Final = 30  # of settled incidents
-NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=5)
-
-
-def _connect_to_node(node: Node, url: str, schema: str) -> Connection[Any]:
-    """Connect to another node of the fleet with the login of ``url``."""
-    return connect(
-        node.url(url),
-        role="worker",
-        schema=schema,
-        name="fencepost worker alerts",
-        statement_limit=NODE_STATEMENT_TIMEOUT,
-    )
 
 
 class TrackIncidentsStep:
@@ -76,19 +56,15 @@ class TrackIncidentsStep:
 
 
 class SettleIncidentsStep:
-    """Settles the incidents that the trail does not, such as those that depend on other nodes."""
+    """Settles the incidents that the trail does not."""
 
-    def __init__(
-        self, db: ReconnectingDbConnection, *, url: str = "", schema: str = "public"
-    ) -> None:
+    def __init__(self, db: ReconnectingDbConnection) -> None:
         self._db = db
-        self._connect = partial(_connect_to_node, url=url, schema=schema)
         self._polls = 0
 
     def __call__(self) -> float:
-        """Ask the other nodes before taking the incidents' lock, since that can take seconds."""
+        """Settle incidents, and now and then take back those that were settled too early."""
         with self._db.borrow() as conn:
-            clear = self._list_clear_on_all_nodes(conn)
             self._polls += 1
             is_recheck = self._polls % _POLLS_PER_RECHECK == 0
             too_early = tracking.list_settled_too_early(conn) if is_recheck else []
@@ -96,28 +72,9 @@ class SettleIncidentsStep:
                 set_short_lock_timeout(conn)
                 if not tracking.try_lock_incidents(conn):
                     return _RETRY_SECONDS
-                tracking.settle_unwatched_incidents(conn, clear)
+                tracking.settle_unwatched_incidents(conn)
                 tracking.unsettle_incidents(conn, too_early)
         return USUAL_PAUSE
-
-    def _list_clear_on_all_nodes(self, conn: Connection[Any]) -> Sequence[Incident]:
-        if not (spread := tracking.list_spread_incidents(conn)):
-            return ()
-        with open_node_connections(read_fleet(conn), conn, self._connect) as reached:
-            if reached.away:
-                return ()
-            return [each for each in spread if not _is_stranded(conn, reached.conns.values(), each)]
-
-
-def _is_stranded(
-    here: Connection[Any], nodes: Iterable[Connection[Any]], incident: Incident
-) -> bool:
-    since = accounts.read_trouble_since(here, incident)
-    for node in nodes:
-        with node_deadline(node):
-            if accounts.is_stranded_here(node, incident, since):
-                return True
-    return False
 
 
 def update_alerts(
@@ -126,7 +83,6 @@ def update_alerts(
     producer: Producer,
     keep: timedelta,
     incidents: TrackIncidentsStep,
-    url: str = "",
     emails: Sequence[str] = (),
 ) -> float:
     """Open and close alerts, if that is due and no other worker is doing it.
@@ -136,16 +92,11 @@ def update_alerts(
     with db.borrow() as conn:
         if producer.keyring.can_seal and alerts.is_evaluation_due(conn):
             incidents.update_incidents(conn)
-            # Querying the other nodes can take seconds, so do it before taking the lock for
-            # evaluating alerts.
-            node_problems = _read_node_problems(conn, url, producer.schema)
             with conn.transaction():
                 set_short_lock_timeout(conn)
                 if not alerts.try_lock_for_evaluation(conn):
                     return USUAL_PAUSE
-                changed = alerts.open_and_close_alerts(
-                    conn, [*alerts.read_threshold_breaches(conn), *node_problems]
-                )
+                changed = alerts.open_and_close_alerts(conn, alerts.read_threshold_breaches(conn))
                 alerts.delete_old_alerts(conn, keep=keep)
                 if changed:
                     from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
@@ -157,15 +108,6 @@ def update_alerts(
                 state = "closed" if alert.closed_at else "opened"
                 log.warning("alert.%s kind=%s summary=%r", state, alert.kind, alert.summary)
     return USUAL_PAUSE
-
-
-def _read_node_problems(conn: Connection[Any], url: str, schema: str) -> Sequence[ThresholdBreach]:
-    if not (fleet := read_fleet(conn)):
-        return ()
-    with open_node_connections(
-        fleet, conn, lambda node: _connect_to_node(node, url, schema)
-    ) as reached:
-        return alerts.read_node_problems(reached)
 
 
 def send_notices(
@@ -184,9 +126,7 @@ def send_notices(
     """
     if not producer.keyring.can_seal:
         return USUAL_PAUSE
-    # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
-    # node that it moves to sends its notices about failing endpoints.
-    with suppress(WrongNodeError), translate_database_errors(), db.borrow() as conn:
+    with db.borrow() as conn:
         if not incidents.update_incidents(conn):
             return _RETRY_SECONDS
         with conn.transaction():

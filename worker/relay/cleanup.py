@@ -35,8 +35,8 @@ class SourceCleanup:
         self._is_first_maintenance = True
 
     def run(self) -> bool:
-        """Check the nodes, then erase, retry and expire rows. Return whether work remains."""
-        now = self._event_writer.check_lease_and_node_data_loss()
+        """Check the lease, then erase, retry and expire rows. Return whether work remains."""
+        now = self._event_writer.check_lease_and_data_loss()
         if self._is_first_maintenance:
             with self._context.db.borrow() as conn:
                 refusals.retry_rows_that_lacked_key(conn, self._lease)
@@ -85,7 +85,7 @@ class SourceCleanup:
             refusals.mark_oversized_rows_deleted(conn, [refusal.id])
 
     def _retry_oversized_row(self, refusal: refusals.OversizedSourceRow) -> bool:
-        """Relay a row with its first publish time. Return False if it must wait for its node."""
+        """Relay a row with its first publish time. Return False if it must be tried again."""
         if rows := self._read_oversized_row(refusal):
             outcome = self._event_writer.write_rows_as_events(rows)
             if not outcome.relayed_or_refused_rows:
@@ -98,7 +98,7 @@ class SourceCleanup:
     def _delete_rows_past_retention(self, now: datetime) -> bool:
         """Delete a batch of relayed rows that are past retention. Return whether more may remain.
 
-        The rows are relayed once more first, in case a node has lost their events.
+        The rows are relayed once more first, in case our database has lost their events.
         """
         after = self._expiry_scan_cursor
         if after is None:

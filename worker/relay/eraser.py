@@ -38,22 +38,22 @@ class SourceEraser:
     def run(self) -> bool:
         """Take one step of a scan, if there is anything to erase. Return whether there was."""
         if not self._erasures and self._clock() >= self._next_scan_at:
-            queues = self._writer.run_on_nodes(lambda conn: erasures.list_queued(conn, self._lease))
-            self._erasures = [each for queue in queues for each in queue]
-            self._postpone(self._writer.blocked)
+            with self._db.borrow() as conn:
+                self._erasures = list(erasures.list_queued(conn, self._lease))
             self._after = ID_BELOW_ALL_ROWS
         if not self._erasures:
             return False
         stopped_at = self._erase_next_rows()
         if stopped_at is None:
-            self._writer.run_on_nodes(lambda conn: erasures.confirm(conn, self._erasures))
+            with self._db.borrow() as conn:
+                erasures.confirm(conn, self._erasures)
             self._erasures = []
         else:
             self._after = stopped_at
         return True
 
     def _postpone(self, tenants: Collection[str | None]) -> None:
-        """Leave these tenants' erasures to a later scan, as when their node is away."""
+        """Leave these tenants' erasures to a later scan."""
         self._erasures = [each for each in self._erasures if each.tenant not in tenants]
 
     def _erase_next_rows(self) -> int | None:
@@ -110,5 +110,4 @@ class SourceEraser:
                 certain.append(row)
             elif is_removed or is_repeat:
                 likely.append(row)
-        self._postpone(self._writer.blocked)
         return certain, likely

@@ -3,19 +3,17 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
-from psycopg import Connection
-
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import NodeUnreachableError
 from fencepost.relay.identity import Match, StoredEvent, StoredRefusal, derive_id, digest
 from fencepost.relay.rows import Row, RowRefusedError, decrypt_payload_and_refs
 from fencepost.store.relay import intake
+from fencepost.worker.loop import ReconnectingDbConnection
 
 
 class Identity(NamedTuple):
@@ -33,45 +31,29 @@ class Identity(NamedTuple):
 
 
 class BatchIdentifier:
-    """Identifies the rows of one batch. Content is compared only where an id is in use.
-
-    No lock spans nodes. So two tenants' events can keep one id if a node is away, or if two sources
-    write them at the same moment. Both are sent.
-
-    Attributes:
-        unasked: the nodes that did not answer. Their tenants' rows must wait.
-    """
+    """Identifies the rows of one batch. Content is compared only where an id is in use."""
 
     def __init__(
         self,
         source_id: UUID,
-        other_nodes: Sequence[str],
-        use_node: Callable[[str | None], AbstractContextManager[Connection[Any]]],
+        db: ReconnectingDbConnection,
         *,
         keyring: Keyring,
         clock: Callable[[], float],
     ) -> None:
-        self.unasked: set[str | None] = set()
         self._source_id = source_id
-        self._other_nodes = other_nodes
-        self._use_node = use_node
+        self._db = db
         self._keyring = keyring
         self._clock = clock
-        # By each id that was looked up: what has it, and on which node.
-        self._stored: dict[UUID, list[tuple[str | None, StoredEvent | StoredRefusal]]] = {}
+        # By each id that was looked up: what has it.
+        self._stored: dict[UUID, list[StoredEvent | StoredRefusal]] = {}
         # The digests of the batch's earlier rows, by the ids that they were given.
         self._given: dict[UUID, bytes] = {}
 
-    def identify(self, rows: Sequence[Row], taken_on_owner: Collection[UUID]) -> list[Identity]:
+    def identify(self, rows: Sequence[Row], stored_ids: Collection[UUID]) -> list[Identity]:
         """Return each row's identity. Rows that repeat each other get the same id."""
         uses = Counter(row.event_id for row in rows)
-        taken = {*taken_on_owner, *(id_ for id_, count in uses.items() if count > 1)}
-        for node in self._other_nodes:
-            try:
-                with self._use_node(node) as conn:
-                    taken.update(intake.find_taken_ids(conn, uses))
-            except NodeUnreachableError:
-                self.unasked.add(node)
+        taken = {*stored_ids, *(id_ for id_, count in uses.items() if count > 1)}
         identities = [Identity(row.event_id) for row in rows]
         if not taken:
             return identities
@@ -119,9 +101,9 @@ class BatchIdentifier:
         """Return a row's identity if it is, or may be, what is stored under an id."""
         doubtful = retried = None
         has_event = False
-        for node, stored in self._stored[id_]:
+        for stored in self._stored[id_]:
             has_event |= isinstance(stored, StoredEvent)
-            match = self._compare(node, stored, forms)
+            match = self._compare(stored, forms)
             if match is Match.OTHER:
                 continue
             if match is Match.UNKNOWN and forms[0].relayed_at is None:
@@ -134,18 +116,16 @@ class BatchIdentifier:
                 return Identity(id_, is_stored=True, is_left=stored.left_row_id is not None)
         return retried if retried and not has_event else doubtful
 
-    def _compare(
-        self, node: str | None, stored: StoredEvent | StoredRefusal, forms: Sequence[Row]
-    ) -> Match:
-        read = partial(self._read_sealed, node, stored)
+    def _compare(self, stored: StoredEvent | StoredRefusal, forms: Sequence[Row]) -> Match:
+        read = partial(self._read_sealed, stored)
         match = stored.compare(forms[0], self._keyring, read)
         if match is not Match.SAME and forms[1:]:
             is_same = stored.compare(forms[1], self._keyring, read) is Match.SAME
             return Match.SAME if is_same else match
         return match
 
-    def _read_sealed(self, node: str | None, stored: StoredEvent | StoredRefusal) -> bytes | None:
-        with self._use_node(node) as conn:
+    def _read_sealed(self, stored: StoredEvent | StoredRefusal) -> bytes | None:
+        with self._db.borrow() as conn:
             return intake.read_sealed(conn, stored)
 
     def _look_up(self, ids: set[UUID]) -> None:
@@ -153,10 +133,6 @@ class BatchIdentifier:
         if not ids:
             return
         self._stored |= {id_: [] for id_ in ids}
-        for node in (None, *self._other_nodes):
-            try:
-                with self._use_node(node) as conn:
-                    for stored in intake.list_stored(conn, self._source_id, ids, self._clock()):
-                        self._stored[stored.id].append((node, stored))
-            except NodeUnreachableError:
-                self.unasked.add(node)
+        with self._db.borrow() as conn:
+            for stored in intake.list_stored(conn, self._source_id, ids, self._clock()):
+                self._stored[stored.id].append(stored)

@@ -1,41 +1,30 @@
-"""Writes a batch of outbox rows as events on their tenants' nodes, or records them as refused."""
+"""Writes a batch of outbox rows as events, or records them as refused."""
 
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 import psycopg
-from psycopg import Connection
 
-from fencepost.connections import as_wrong_node_error
-from fencepost.errors import NodeUnreachableError
 from fencepost.producer import NewEvent, Producer
 from fencepost.relay import rows as rules
-from fencepost.relay.identity import StoredKey
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError
-from fencepost.store.connections import connect
-from fencepost.store.fleet import Fleet, Node, read_fleet
 from fencepost.store.relay import intake, refusals
-from fencepost.store.relay.intake import OwnerFactsForBatch, ValidatedOutboxRow
+from fencepost.store.relay.intake import BatchFacts, ValidatedOutboxRow
 from fencepost.store.relay.sources import SourceLease
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.identity import BatchIdentifier, Identity
-from fencepost.worker.relay.link import NodeConnections, NodePool
 
 log = logging.getLogger(__name__)
 
-
-NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
 MAX_BATCH_CHECK_SECONDS: Final = 1.0
 """A batch ends with the row by which its schema checks have taken this long."""
-_CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0
 _MAX_ROUNDS: Final = 4
 _DOUBTFUL_REASON: Final = (
     "its event_id was used before, for content that can no longer be compared; a retry sends it"
@@ -75,20 +64,17 @@ class SharedRelayResources:
 
     Attributes:
         db: the worker's own database, in which the sources are configured.
-        url: that database's URL. Its login is also used for the other nodes of a fleet.
     """
 
     db: ReconnectingDbConnection
-    url: str
     producer: Producer
     environment: str | None
     retention: timedelta
     clock: Callable[[], float]
-    node_pools: dict[str, NodePool] = field(default_factory=dict)
 
 
-class NodeLostEventsError(Exception):
-    """A node may have lost events, so relayed rows were requeued. Read the batch again."""
+class LostEventsError(Exception):
+    """Our database has lost events, so relayed rows were requeued. Read the batch again."""
 
 
 @dataclass(slots=True)
@@ -96,8 +82,8 @@ class BatchWriteResult:
     """The result of writing a batch. A row that is not in ``done`` must be read again.
 
     Attributes:
-        done: the rows whose event or refusal is committed, grouped by the time of the write on the
-            clock of the node that stored it.
+        done: the rows whose event or refusal is committed, grouped by the time of the write on our
+            database's clock.
         to_erase: the ids of the rows that no source may keep, such as a removed tenant's.
         cut_at: the index of the first row that was not looked at, if schema checks took too long.
         slowest_tenant: the tenant whose checks took longest in a batch that was cut.
@@ -121,7 +107,7 @@ class _Writes:
     Attributes:
         committed: when each event or refusal was stored.
         refused: the refusals that are yet to be stored.
-        skipped: when a node made no event of a row, and its objection. None means a repeat.
+        skipped: when the database made no event of a row, and its objection. None means a repeat.
     """
 
     committed: dict[UUID, datetime] = field(default_factory=dict)
@@ -139,8 +125,6 @@ class SourceEventWriter:
             whether there were any.
 
     Attributes:
-        blocked: the tenants whose node did not accept a row, with that node's name. Their later
-            rows must not be written, or they would overtake that row.
         max_payload_bytes: the installation's limit, as last read.
     """
 
@@ -151,58 +135,28 @@ class SourceEventWriter:
         *,
         unmark: Callable[[datetime], bool],
     ) -> None:
-        self.blocked: dict[str, str | None] = {}
         self.max_payload_bytes = 0
-        self.nodes = NodeConnections(
-            self._connect_to_node, clock=context.clock, pools=context.node_pools
-        )
         self._context = context
         self._producer = context.producer
         self._lease = lease
         self._requeue_relayed_rows = unmark
-        self._fleet = Fleet()
 
-    def check_lease_and_node_data_loss(self) -> datetime:
-        """Check the lease, and whether a node has lost events. Return our database's time.
+    def check_lease_and_data_loss(self) -> datetime:
+        """Check the lease, and whether our database has lost events. Return its time.
 
-        Raises SourceLeaseLostError and NodeLostEventsError.
+        Raises SourceLeaseLostError and LostEventsError.
         """
-        prepared = self._read_facts_from_owner_node(())
-        self._refresh_fleet_nodes(prepared)
-        others = [node.name for node in self._fleet if not node.is_here]
-        self.nodes.forget_nodes_except(set(others))
-        for name in (None, *others):
-            with suppress(NodeUnreachableError), self._use_node_connection(name) as conn:
-                is_ready = intake.node_accepts_source_lease(conn, self._lease)
-            if name not in self.nodes.away and not is_ready:
-                with suppress(NodeUnreachableError):
-                    self._fence_and_recover_node(name)
+        prepared = self._read_facts(())
+        with self._context.db.borrow() as conn:
+            is_ready = intake.is_source_lease_accepted(conn, self._lease)
+        if not is_ready:
+            self._fence_and_recover()
         return prepared.now
-
-    def run_on_nodes[T](self, work: Callable[[Connection[Any]], T]) -> list[T]:
-        """Return what ``work`` returns on our database, and on each other node that answers."""
-        results = []
-        for name in (None, *(node.name for node in self._fleet if not node.is_here)):
-            with suppress(NodeUnreachableError), self._use_node_connection(name) as conn:
-                results.append(work(conn))
-        return results
-
-    def resume_reachable_tenants(self) -> bool:
-        """Unblock the tenants whose node is reachable. Return whether there were any."""
-        for node in self._fleet:
-            if node.name in self.nodes.away:
-                self.nodes.get_or_connect(node)
-        reachable_tenants = [
-            tenant for tenant, node in self.blocked.items() if node not in self.nodes.away
-        ]
-        for tenant in reachable_tenants:
-            del self.blocked[tenant]
-        return bool(reachable_tenants)
 
     def write_rows_as_events(self, rows: Sequence[Row]) -> BatchWriteResult:
         """Write each row as an event or a refusal, in order, until the time for checks is used up.
 
-        Raises SourceLeaseLostError and NodeLostEventsError.
+        Raises SourceLeaseLostError and LostEventsError.
         """
         outcome = BatchWriteResult()
         writes = _Writes()
@@ -214,20 +168,16 @@ class SourceEventWriter:
 
     def identify(self, rows: Sequence[Row]) -> list[Identity]:
         """Return the ids under which rows are stored, and write nothing."""
-        return self._identify(rows, self._read_facts_from_owner_node(rows))
-
-    def close(self) -> None:
-        """Close the connections to other nodes."""
-        self.nodes.close()
+        return self._identify(rows, self._read_facts(rows))
 
     def _write_round(
         self, rows: Sequence[Row], writes: _Writes, outcome: BatchWriteResult, *, max_seconds: float
     ) -> list[Row]:
         """Write rows, and return those to identify again: another source may have taken an id."""
-        prepared = self._read_facts_from_owner_node(rows)
+        prepared = self._read_facts(rows)
         if prepared.removals:
             outcome.to_erase |= {row.id for row in rows if _is_tenant_removed(row, prepared)}
-        by_node: dict[str | None, list[ValidatedOutboxRow]] = defaultdict(list)
+        batch: list[ValidatedOutboxRow] = []
         by_id: dict[UUID, list[Row]] = {}
         check_seconds: dict[str | None, float] = defaultdict(float)  # by tenant
         for index, identity in enumerate(self._identify(rows, prepared)):
@@ -241,58 +191,51 @@ class SourceEventWriter:
                     replace(row, is_left=True) if identity.is_left else row
                 )
                 continue
-            if row.tenant in self.blocked:
-                continue
             repeats = by_id.setdefault(identity.id, [])
             repeats.append(row)
             if len(repeats) > 1:
                 continue
             began = self._context.clock()
             if accepted := self._validate_and_seal_row(row, identity, prepared, writes):
-                by_node[prepared.homes.get(row.tenant or "")].append(accepted)
+                batch.append(accepted)
             if row.event_type in prepared.rules.schemas:
                 tenant = rules.tenant_if_valid(row, prepared.rules.codec)
                 check_seconds[tenant] += self._context.clock() - began
-        for name, batch in by_node.items():
-            self._publish_to_node(name, batch, writes)
+        if batch:
+            self._publish(batch, writes)
         self._store_refused_rows(prepared, writes)
         return self._finish_round(by_id, writes, outcome)
 
     def _finish_round(
         self, by_id: dict[UUID, list[Row]], writes: _Writes, outcome: BatchWriteResult
     ) -> list[Row]:
-        """Count the committed rows as done. Return the others unless their tenant is blocked."""
+        """Count the committed rows as done, and return the others."""
         rest = []
         for id_, repeats in by_id.items():
             if at := writes.committed.pop(id_, None):
                 outcome.done[at] += repeats
-            elif repeats[0].tenant not in self.blocked:
+            else:
                 rest += repeats
         return rest
 
-    def _identify(self, rows: Sequence[Row], prepared: OwnerFactsForBatch) -> list[Identity]:
+    def _identify(self, rows: Sequence[Row], prepared: BatchFacts) -> list[Identity]:
         identifier = BatchIdentifier(
             self._lease.source_id,
-            [node.name for node in self._fleet if not node.is_here],
-            self._use_node_connection,
+            self._context.db,
             keyring=self._context.producer.keyring,
             clock=self._context.clock,
         )
-        identities = identifier.identify(rows, prepared.taken)
-        for tenant, node in prepared.homes.items():
-            if node in identifier.unasked:
-                self.blocked[tenant] = node
-        return identities
+        return identifier.identify(rows, prepared.taken)
 
-    def _is_forgotten(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
+    def _is_forgotten(self, row: Row, prepared: BatchFacts) -> bool:
         """Return whether we relayed a row so long ago that retention may have deleted its event."""
         if row.relayed_at is None or row.is_left or _has_foreign_mark(row, prepared):
             return False
         return row.relayed_at < (prepared.now - self._context.retention).timestamp()
 
-    def _read_facts_from_owner_node(self, rows: Sequence[Row]) -> OwnerFactsForBatch:
+    def _read_facts(self, rows: Sequence[Row]) -> BatchFacts:
         with self._context.db.borrow() as conn:
-            prepared = intake.read_facts_from_owner_node(
+            prepared = intake.read_batch_facts(
                 conn,
                 self._lease,
                 rows,
@@ -301,17 +244,10 @@ class SourceEventWriter:
             )
         self.max_payload_bytes = prepared.rules.max_payload_bytes
         self._producer = replace(self._producer, compress=prepared.compress)
-        if set(prepared.homes.values()) - {node.name for node in self._fleet}:
-            self._refresh_fleet_nodes(prepared)
         return prepared
 
-    def _refresh_fleet_nodes(self, prepared: OwnerFactsForBatch) -> None:
-        if prepared.is_fleet or self._fleet:
-            with self._context.db.borrow() as conn:
-                self._fleet = read_fleet(conn)
-
     def _validate_and_seal_row(
-        self, row: Row, identity: Identity, prepared: OwnerFactsForBatch, writes: _Writes
+        self, row: Row, identity: Identity, prepared: BatchFacts, writes: _Writes
     ) -> ValidatedOutboxRow | None:
         """Validate and encrypt a row. If it is to make no event, note that in ``writes``."""
         producer = self._producer
@@ -324,14 +260,13 @@ class SourceEventWriter:
             if writes.skipped and row.event_id in writes.skipped:
                 at, objection = writes.skipped.pop(row.event_id)
                 _check_repeat(row, objection)
-                if not self._block_if_event_is_moving(row, prepared):
-                    writes.committed[row.event_id] = at or prepared.now
+                writes.committed[row.event_id] = at or prepared.now
                 return None
             content = rules.validate_row(row, prepared.rules)
         except RowRefusedError as error:
-            if error.code in _CHANGEABLE_RULES and self._is_kept_repeat(row, prepared):
+            if error.code in _CHANGEABLE_RULES and self._is_kept_repeat(row):
                 writes.committed[row.event_id] = prepared.now
-            elif row.tenant not in self.blocked:
+            else:
                 writes.refused.append((row, error))
             return None
         event = NewEvent(
@@ -345,106 +280,66 @@ class SourceEventWriter:
         )
         return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.trace)
 
-    def _block_if_event_is_moving(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
-        """Block a row's tenant while its id belongs to an event that no node can show us."""
-        if prepared.is_fleet and row.tenant is not None:
-            key = self._read_key(row, prepared)
-            if key and key.event_id == row.event_id:
-                self.blocked[row.tenant] = prepared.homes.get(row.tenant)
-        return row.tenant in self.blocked
-
-    def _is_kept_repeat(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
+    def _is_kept_repeat(self, row: Row) -> bool:
         """Return whether a kept row repeats a key. It made no event, so later rules spare it."""
         if row.relayed_at is None or row.idempotency_key is None:
             return False
-        key = self._read_key(row, prepared)
+        try:
+            with self._context.db.borrow() as conn:
+                key = intake.read_key(conn, row)
+        except UnicodeError, psycopg.DataError:  # our encoding cannot have such a key
+            return False
         return key is not None and key.is_repeated_by(row, self._context.producer.keyring)
 
-    def _read_key(self, row: Row, prepared: OwnerFactsForBatch) -> StoredKey | None:
-        """Read a row's idempotency key from its tenant's node, or block the tenant."""
-        node = prepared.homes.get(row.tenant or "")
+    def _publish(self, batch: Sequence[ValidatedOutboxRow], writes: _Writes) -> None:
+        """Write a batch. A rejected batch is halved until the faulty row is found."""
         try:
-            with self._use_node_connection(node) as conn:
-                return intake.read_key(conn, row)
-        except NodeUnreachableError:
-            self.blocked[row.tenant or ""] = node
-        except UnicodeError, psycopg.DataError:  # our encoding cannot have such a key
-            pass
-        return None
-
-    def _publish_to_node(
-        self, name: str | None, batch: Sequence[ValidatedOutboxRow], writes: _Writes
-    ) -> None:
-        """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
-        batch = [accepted for accepted in batch if accepted.row.tenant not in self.blocked]
-        if not batch:
-            return
-        try:
-            written = self._write_batch(name, batch)
-        except NodeUnreachableError:
-            self.blocked |= {accepted.row.tenant or "": name for accepted in batch}
-        except psycopg.Error as error:
-            if as_wrong_node_error(error) is None and not isinstance(error, _INVALID_ROW_ERRORS):
-                raise
-            self._bisect_rejected_batch(name, batch, error, writes)
+            written = self._write_batch(batch)
+        except _INVALID_ROW_ERRORS as error:
+            if len(batch) > 1:
+                self._publish(batch[: len(batch) // 2], writes)
+                self._publish(batch[len(batch) // 2 :], writes)
+            else:
+                refusal = RowRefusedError(RefusalCode.INVALID, first_line_of_error(error))
+                writes.skipped[batch[0].row.event_id] = None, refusal
         else:
             writes.committed |= {accepted.row.event_id: written.at for accepted in batch}
             for id_, objection in written.skipped.items():
                 writes.skipped[id_] = writes.committed.pop(id_), objection
 
-    def _bisect_rejected_batch(
-        self,
-        name: str | None,
-        batch: Sequence[ValidatedOutboxRow],
-        error: psycopg.Error,
-        writes: _Writes,
-    ) -> None:
-        """Retry each half of a rejected batch. Refuse a single row, unless its tenant has moved."""
-        if len(batch) > 1:
-            self._publish_to_node(name, batch[: len(batch) // 2], writes)
-            self._publish_to_node(name, batch[len(batch) // 2 :], writes)
-        elif as_wrong_node_error(error) is not None:
-            self.blocked[batch[0].row.tenant or ""] = name
-        else:
-            objection = RowRefusedError(RefusalCode.INVALID, first_line_of_error(error))
-            writes.skipped[batch[0].row.event_id] = None, objection
-
-    def _write_batch(
-        self, name: str | None, batch: Sequence[ValidatedOutboxRow]
-    ) -> intake.NodeCommitResult:
+    def _write_batch(self, batch: Sequence[ValidatedOutboxRow]) -> intake.CommittedBatch:
         while True:
-            with self._use_node_connection(name) as conn:
+            with self._context.db.borrow() as conn:
                 written = intake.publish_rows(
                     conn,
                     self._lease,
                     batch,
                     producer=self._context.producer,
                     now=self._context.clock(),
-                    is_owner=name is None,
                 )
             if written is not None:
                 return written
-            self._fence_and_recover_node(name)
+            self._fence_and_recover()
 
-    def _fence_and_recover_node(self, name: str | None) -> None:
-        """Store the fencing token on a node, so that it refuses earlier holders of the lease.
+    def _fence_and_recover(self) -> None:
+        """Store the fencing token, so that our database refuses earlier holders of the lease.
 
-        If the node has restarted or failed over, requeue the rows whose events it may have lost.
+        If it has restarted or failed over, requeue the rows whose events it may have lost.
         """
-        with self._use_node_connection(name) as conn:
-            mark = intake.store_fencing_token_on_node(conn, self._lease)
+        with self._context.db.borrow() as conn:
+            mark = intake.store_fencing_token(conn, self._lease)
         if mark.is_intact:
             return
         # Rows that were kept before the source was added are not ours to have lost.
-        since = mark.relayed_at or self._read_facts_from_owner_node(()).added_at
+        since = mark.relayed_at or self._read_facts(()).added_at
         has_requeued = self._requeue_relayed_rows(since)
-        with self._use_node_connection(name) as conn:
-            intake.let_node_accept_events(conn, self._lease, mark)
+        with self._context.db.borrow() as conn:
+            intake.accept_events_again(conn, self._lease, mark)
         if has_requeued:
             log.warning("source.rewound source=%s since=%s", self._lease.name, since)
-            raise NodeLostEventsError
+            raise LostEventsError
 
-    def _store_refused_rows(self, prepared: OwnerFactsForBatch, writes: _Writes) -> None:
+    def _store_refused_rows(self, prepared: BatchFacts, writes: _Writes) -> None:
         if not writes.refused:
             return
         with self._context.db.borrow() as conn:
@@ -464,41 +359,8 @@ class SourceEventWriter:
         )  # fmt: skip
         writes.refused.clear()
 
-    @contextmanager
-    def _use_node_connection(self, name: str | None) -> Iterator[Connection[Any]]:
-        """Yield a connection to the named node, or to the worker's own database for None.
 
-        Raises NodeUnreachableError if the named node is unreachable.
-        """
-        if name is None:
-            with self._context.db.borrow() as conn:
-                yield conn
-            return
-        link = self.nodes.get_or_connect(self._fleet.get_node(name))
-        if link is None:
-            raise NodeUnreachableError(self.nodes.away[name])
-        try:
-            with link.use_with_deadline(
-                NODE_STATEMENT_TIMEOUT.total_seconds() + _CLIENT_TIMEOUT_MARGIN_SECONDS
-            ) as conn:
-                yield conn
-        except psycopg.Error as error:
-            if as_wrong_node_error(error) or isinstance(error, _INVALID_ROW_ERRORS):
-                raise
-            self.nodes.mark_node_unreachable(name, first_line_of_error(error))
-            raise NodeUnreachableError(self.nodes.away[name]) from error
-
-    def _connect_to_node(self, node: Node) -> Connection[Any]:
-        return connect(
-            node.url(self._context.url),
-            role="worker",
-            schema=self._context.producer.schema,
-            name="fencepost worker relay",
-            statement_limit=NODE_STATEMENT_TIMEOUT,
-        )
-
-
-def _is_tenant_removed(row: Row, prepared: OwnerFactsForBatch) -> bool:
+def _is_tenant_removed(row: Row, prepared: BatchFacts) -> bool:
     """Return whether a row's tenant is removed, or was created again after the row was published.
 
     An old row must not reach a new tenant that has the same id.
@@ -510,19 +372,19 @@ def _is_tenant_removed(row: Row, prepared: OwnerFactsForBatch) -> bool:
     return created_at is None or published < created_at
 
 
-def _check_tenant_not_removed(row: Row, prepared: OwnerFactsForBatch) -> None:
+def _check_tenant_not_removed(row: Row, prepared: BatchFacts) -> None:
     if _is_tenant_removed(row, prepared):
         raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
 
-def _has_foreign_mark(row: Row, prepared: OwnerFactsForBatch) -> bool:
+def _has_foreign_mark(row: Row, prepared: BatchFacts) -> bool:
     """Return whether a row's ``relayed_at`` is a time at which this source was not relayed."""
     if row.relayed_at is None:
         return False
     return not prepared.added_at.timestamp() <= row.relayed_at <= prepared.now.timestamp()
 
 
-def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBatch) -> None:
+def _check_not_in_doubt(row: Row, identity: Identity, prepared: BatchFacts) -> None:
     """Refuse a row that may have been sent, erased or discarded. An operator decides."""
     if identity.is_doubtful:
         raise RowRefusedError(RefusalCode.KEY_REUSED, _DOUBTFUL_REASON)
@@ -541,7 +403,7 @@ def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBat
 
 
 def _check_repeat(row: Row, objection: RowRefusedError | None) -> None:
-    """Refuse a row that its node has skipped, unless it merely repeats an idempotency key."""
+    """Refuse a row that the database has skipped, unless it merely repeats an idempotency key."""
     if objection is not None:
         raise objection
     if row.original_id is not None and row.idempotency_key is not None:

@@ -66,8 +66,7 @@ class SourceLeasesStep:
         with self._lock:
             self._close_stopped_relays()
             for relay in (*self._running_relays, *self._stopping_relays):
-                for link in relay.list_open_connections():
-                    link.abort_if_past_deadline()
+                relay.abort_if_past_deadline()
             are_renewed = self._renew_leases()
             self._give_up_leases()
             with self._db.borrow() as conn:

@@ -1,13 +1,11 @@
 """Relays a source's waiting rows, a batch at a time, and measures its backlog."""
 
 import math
-from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS, Checkpoint
-from fencepost.relay.rows import Row
 from fencepost.relay.times import LocalAndSourceTime
 from fencepost.relay.turns import Track, Turns
 from fencepost.store.relay import finished
@@ -26,7 +24,6 @@ MAX_SOURCE_ROW_READ_BYTES: Final = 8 * 1024**2
 """A row is left in its source if it exceeds both this size and the payload limit."""
 _ROW_OVERHEAD_BYTES: Final = 64 * 1024
 _MEASURE_BACKLOG_EVERY_SECONDS: Final = 1.0
-_MIN_BLOCKED_TENANT_RETRY_SECONDS: Final = 0.1
 _MAX_COUNTING_TIME_FRACTION: Final = 0.02  # for counts by tenant that change nothing
 
 
@@ -66,13 +63,10 @@ class SourceReader:
         self._keeps_rows = lease.keep_seconds > 0
         self._turns = Turns()
         self._file: int | None = None
-        self._first_blocked_row_id: int | None = None
-        self._released_at = -math.inf
         self._count_tenants_at = -math.inf
 
     def relay_next_batch(self) -> bool:
         """Relay one batch, and return whether more rows may wait."""
-        self._resume_reachable_tenants()
         self._sweep_if_due()
         with self.source.borrow_outbox() as outbox:
             track = self._turns.next_track
@@ -93,13 +87,12 @@ class SourceReader:
             outcome = self.event_writer.write_rows_as_events(read.rows)
             read = read.cut(outcome.cut_at)
             self.remove_relayed_rows(outcome, is_kept=self._keeps_rows)
-            self._record_first_unrelayed_row(read.rows, outcome)
             self.last_row_at = self._clock()
         self._advance(track, read)
         if read.is_full:
             self._let_tenants_take_turns(track, read.rows[-1].id, outcome.slowest_tenant)
         has_more = bool(track.tenants or self._turns.sides) or read.stopped_at is not None
-        if has_more or self.event_writer.blocked:
+        if has_more:
             self._measure_backlog()
         else:
             self.caught_up = LocalAndSourceTime(read.began, read.ended.theirs)
@@ -110,9 +103,7 @@ class SourceReader:
     def read_params(self) -> OutboxReadParams:
         """Return the parameters of any read of the outbox table."""
         limit = self.event_writer.max_payload_bytes + _ROW_OVERHEAD_BYTES
-        return OutboxReadParams(
-            list(self.event_writer.blocked), max(limit, MAX_SOURCE_ROW_READ_BYTES), self.caught_up
-        )
+        return OutboxReadParams(max(limit, MAX_SOURCE_ROW_READ_BYTES), self.caught_up)
 
     def remove_relayed_rows(self, outcome: BatchWriteResult, *, is_kept: bool) -> None:
         """Delete the finished rows, or mark them as relayed if the source keeps rows.
@@ -151,9 +142,7 @@ class SourceReader:
             [row.id for row in read.rows],
             read.open_transactions,
             stopped_at=read.stopped_at,
-            # A snapshot lists a transaction only once a later one has ended. Removing the newest
-            # row sees to that, unless it is blocked.
-            newest_id=None if self.event_writer.blocked else read.newest_id,
+            newest_id=read.newest_id,
             began=read.began,
             ended=read.ended.ours,
         )
@@ -182,33 +171,11 @@ class SourceReader:
         ):
             return
         tracks = (self._turns.main, *self._turns.sides)
-        starts = (self._first_blocked_row_id, *(track.behind_at for track in tracks))
-        known = (id_ for id_ in starts if id_ is not None)
+        known = (track.behind_at for track in tracks if track.behind_at is not None)
         first = min(known, default=self._turns.main.cursor.next_read_lower_bound)
         with self.source.borrow_outbox() as outbox:
             count, lag = outbox.measure_backlog(first, self.caught_up)
         self.backlog = Backlog(count, lag, self._clock())
-
-    def _record_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchWriteResult) -> None:
-        finished_ids = {row.id for row in outcome.relayed_or_refused_rows}
-        waiting = [row.id for row in rows if row.id not in finished_ids]
-        if self._first_blocked_row_id is not None:
-            waiting.append(self._first_blocked_row_id)
-        self._first_blocked_row_id = min(waiting, default=None)
-
-    def _resume_reachable_tenants(self) -> None:
-        """Unblock the tenants whose node is reachable, and reread the outbox from its start.
-
-        The cursor has already passed their rows. The pause limits the time spent on such sweeps.
-        """
-        pause = max(_MIN_BLOCKED_TENANT_RETRY_SECONDS, 5 * self._turns.main.cursor.sweep_seconds)
-        if not self.event_writer.blocked or self._clock() < self._released_at + pause:
-            return
-        self._released_at = self._clock()
-        if self.event_writer.resume_reachable_tenants():
-            self._turns.restart_from_beginning()
-        if not self.event_writer.blocked:
-            self._first_blocked_row_id = None
 
     def _requeue_relayed_rows(self, since: datetime) -> bool:
         """Requeue the rows relayed after ``since`` whose event or refusal is missing."""

@@ -21,8 +21,7 @@ from fencepost.store.relay.sources import RelayStatus, SourceLease, SourceLeaseL
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.relay.claim import ClaimPendingError
 from fencepost.worker.relay.cleanup import SourceCleanup
-from fencepost.worker.relay.intake import NodeLostEventsError, SharedRelayResources
-from fencepost.worker.relay.link import AbortableConnection
+from fencepost.worker.relay.intake import LostEventsError, SharedRelayResources
 from fencepost.worker.relay.reader import SourceReader
 from fencepost.worker.relay.source import LoginRefusedError
 
@@ -50,7 +49,7 @@ class Relay:
 
     Attributes:
         valid_until: the earliest time at which the lease can expire. After it, relaying stops.
-        is_lost: a database has refused the lease's token.
+        is_lost: our database has refused the lease's token.
         has_news: its status has changed since it was last stored.
     """
 
@@ -72,7 +71,6 @@ class Relay:
         self._reader = SourceReader(context, lease, endpoint_keyring)
         self._cleanup = SourceCleanup(context, lease, self._reader)
         self._source = self._reader.source
-        self._event_writer = self._reader.event_writer
         self._problem = lease.problem
         self._maintained_at = -math.inf
         self._db = context.db
@@ -126,25 +124,22 @@ class Relay:
             backoff=max(0.0, self._next_login_at - now),
         )
 
-    def list_open_connections(self) -> list[AbortableConnection]:
-        """Return the connections that a frozen server could block. Any thread may call this."""
-        return [
-            *filter(None, [self._source.link]),
-            *self._event_writer.nodes.list_open_connections(),
-        ]
+    def abort_if_past_deadline(self) -> None:
+        """End a wait for a source that has frozen. Any thread may call this."""
+        if link := self._source.link:
+            link.abort_if_past_deadline()
 
     def abort(self) -> None:
         """End any wait for a database. Any thread may call this."""
         self._is_aborted = True
-        for link in self.list_open_connections():
+        if link := self._source.link:
             link.abort()
         if self._thread:
             self._db.abort_use_by(self._thread)
 
     def close(self) -> None:
-        """Close the connections."""
+        """Close the connection to the source."""
         self._source.close()
-        self._event_writer.close()
 
     def _step(self) -> float:
         if self.is_lost or self._clock() > self.valid_until:
@@ -156,7 +151,7 @@ class Relay:
             self.is_lost = True
             self._announce_news()
             return 0
-        except (NodeLostEventsError, ClaimPendingError) as error:
+        except (LostEventsError, ClaimPendingError) as error:
             return IDLE_POLL_SECONDS if isinstance(error, ClaimPendingError) else 0
         except DatabaseUnavailableError as error:
             problem = f"its relay cannot use Fencepost's own database. {error}"
@@ -187,13 +182,7 @@ class Relay:
         self._next_login_at = -math.inf
         self._failures = 0
         self._refused_logins = 0
-        away = [
-            f"node {name} is away: {why}" for name, why in self._event_writer.nodes.away.items()
-        ]
-        if away and self._event_writer.blocked:
-            self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
-        else:
-            self._report_problem_if_changed(self._source.claim.problem)
+        self._report_problem_if_changed(self._source.claim.problem)
 
     def _maintain_and_relay_batch(self) -> float:
         has_more = False
@@ -208,10 +197,7 @@ class Relay:
         if has_more:
             return 0
         self._source.reset_statement_timeout()
-        is_busy = (
-            self._event_writer.blocked
-            or self._clock() < self._reader.last_row_at + _FAST_POLL_DURATION_SECONDS
-        )
+        is_busy = self._clock() < self._reader.last_row_at + _FAST_POLL_DURATION_SECONDS
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS
 
     def _back_off(self, error: FencepostError) -> float:

@@ -11,8 +11,10 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
+from fencepost.errors import SchemaError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Lease
 from fencepost.store.connections import is_database_outage
+from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.leases import (
     read_server_start_and_now,
     reclaim_expired_leases,
@@ -43,6 +45,9 @@ class HeartbeatStep:
     """Registers the worker as alive, renews its leases, and calls ``abort`` for each lost lease.
 
     It needs a dedicated connection whose statement timeout is at most a third of the lease.
+
+    Attributes:
+        schema_error: is set once a later release's migration has shut this version out.
     """
 
     def __init__(
@@ -57,6 +62,7 @@ class HeartbeatStep:
         clock: Callable[[], float],
         on_environments: Callable[[Sequence[str]], None] = lambda _names: None,
     ) -> None:
+        self.schema_error: SchemaError | None = None
         self._on_environments = on_environments
         self._db = db
         self._worker_id = worker_id
@@ -114,6 +120,13 @@ class HeartbeatStep:
     def _record_worker_heartbeat(self, conn: Connection[Any]) -> None:
         try:
             self._on_environments(record_heartbeat(conn, self._build_heartbeat()))
+        except psycopg.errors.CannotConnectNow:  # from the trigger webhook_workers_admit
+            try:
+                check_schema_compatible(conn)
+            except SchemaError as error:
+                self.schema_error = error
+            else:
+                raise
         except psycopg.Error as error:
             if is_database_outage(error) or isinstance(error, ERRORS_NEEDING_RECONNECT):
                 raise

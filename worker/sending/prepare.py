@@ -29,7 +29,6 @@ from fencepost.store.configuration.secrets import (
     unseal_url,
 )
 from fencepost.store.history.events import StoredRefs, read_stored_refs
-from fencepost.store.schema import head_revision
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import ClaimedDelivery, SealedEndpoint, SealedPayload
 from fencepost.store.sending.refused_rows import transient_retry_delay
@@ -440,11 +439,6 @@ class DeliveryPreparer:
             return settlement_for_release(claimed, "paused")
         if sealed.is_tenant_paused:
             return settlement_for_release(claimed, "tenant_paused")
-        # Claims skip subscriptions that need a newer worker, but an edit may follow the claim.
-        if sealed.needs_revision and sealed.needs_revision > head_revision():
-            return settlement_for_release(
-                claimed, "unsupported", "one of its options needs a newer worker"
-            )
         if sealed.signature_scheme not in SIGNATURE_SCHEMES:
             return settlement_for_release(
                 claimed, "unsupported", f"signature scheme {sealed.signature_scheme}"

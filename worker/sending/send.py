@@ -428,8 +428,7 @@ def _decide_retry_or_dead_letter(
     sealed = sent.prepared.endpoint.sealed
     attempted = sent.attempted
     policy = RetryPolicy(
-        # A test that 0.5.0 stored has its subscription's attempts.
-        max_attempts=1 if claimed.is_test else claimed.max_attempts,
+        max_attempts=claimed.max_attempts,
         base=timedelta(seconds=sealed.backoff_base_seconds),
         cap=timedelta(seconds=sealed.backoff_cap_seconds),
         preset=sealed.retry_preset,

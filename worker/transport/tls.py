@@ -145,7 +145,7 @@ def create_tls_context(
     context.set_alpn_protocols(["http/1.1"])
     # Ignore an unexpected EOF, or OpenSSL 3 stops writing to a server that has shut down only its
     # sending side.
-    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
+    context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
     return context
 
 

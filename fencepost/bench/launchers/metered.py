@@ -21,13 +21,8 @@ from psycopg import Connection
 
 from fencepost.worker import __main__ as program
 from fencepost.worker import worker
-from fencepost.worker.jobs import BackgroundJobSupervisor
+from fencepost.worker.jobs import BackgroundJobSupervisor, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
-
-try:
-    from fencepost.worker.jobs import upkeep
-except ImportError:  # the baseline is 0.7.0
-    from fencepost.worker import upkeep  # type: ignore[attr-defined,no-redef]
 
 _POLL_SECONDS: Final = 0.1
 _LONGEST_REST_SECONDS: Final = 30.0  # a longer pause means that the pass is over

@@ -1,12 +1,11 @@
 """Finds and deletes a source's rows of removed tenants and erased events."""
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from psycopg import Connection, errors
+from psycopg import Connection
 
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.pruning import delete_batch
@@ -35,12 +34,9 @@ class Erasure(NamedTuple):
 
 
 def list_queued(conn: Connection[Any], lease: SourceLease) -> Sequence[Erasure]:
-    """Return as many of this node's erasures as one scan of the source looks for."""
+    """Return as many erasures as one scan of the source looks for."""
     params = {"name": lease.name, "id": str(lease.source_id), "limit": _ERASURES_PER_SCAN}
-    try:
-        return fetch_all(conn, Erasure, _SQL.list_queued_erasures, params)
-    except errors.UndefinedTable:  # the node is not migrated yet
-        return []
+    return fetch_all(conn, Erasure, _SQL.list_queued_erasures, params)
 
 
 def list_successors(conn: Connection[Any], tenants: Collection[str | None]) -> dict[str, float]:
@@ -50,12 +46,11 @@ def list_successors(conn: Connection[Any], tenants: Collection[str | None]) -> d
 
 def confirm(conn: Connection[Any], erasures: Sequence[Erasure]) -> None:
     """Record that their source has no rows of these erasures."""
-    with suppress(errors.UndefinedTable):
-        conn.execute(_SQL.confirm_erasures, {"ids": [each.id for each in erasures]})
+    conn.execute(_SQL.confirm_erasures, {"ids": [each.id for each in erasures]})
 
 
 def list_awaited_sources(conn: Connection[Any], tenant: str) -> Sequence[str]:
-    """Return the sources that may still have rows of a removed tenant. Ask the owner."""
+    """Return the sources that may still have rows of a removed tenant."""
     return fetch_column(conn, _SQL.list_awaited_sources, {"tenant": tenant})
 
 

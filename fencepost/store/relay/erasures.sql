@@ -1,5 +1,4 @@
--- The removed tenants and erased events whose rows a source may still have. Triggers queue them: a tenant on the owner,
--- and an event on the node that erased it.
+-- The removed tenants and erased events whose rows a source may still have. Triggers queue them.
 
 -- name: list_queued_erasures
 SELECT id, tenant, event, idempotency_key FROM webhook_source_erasures

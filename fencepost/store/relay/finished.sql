@@ -30,8 +30,7 @@ SELECT CASE WHEN (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY i
                    ORDER BY o.id OFFSET %(max_scanned)s - 1 LIMIT 1) END
 
 -- name: expired_rows_query
-SELECT * FROM {table} o
- WHERE o.id = ANY (%(ids)s::bigint[]) AND {is_relayed_and_kept} AND (o.tenant = ANY (%(blocked)s::text[])) IS NOT TRUE
+SELECT * FROM {table} o WHERE o.id = ANY (%(ids)s::bigint[]) AND {is_relayed_and_kept}
 
 -- name: delete_rows
 DELETE FROM {table}

@@ -116,12 +116,14 @@ SELECT r.name AS role, privilege,
  ORDER BY r.oid <> 0, r.name, privilege
 
 -- name: list_other_schemas
--- The schemas with another table of this name, unless that is a part of ours, or ours is a view of it.
+-- The schemas with another table of this name, unless that is a part of ours, or ours is a view of it,
+-- or both belong to one partitioned table, as the outboxes of cells do.
 {table_and_partitions_cte}
 SELECT s.name
   FROM pg_class c, LATERAL (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace OFFSET 0) s(name)
  WHERE c.relname = 'fencepost_outbox' AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
    AND c.oid NOT IN (SELECT oid FROM parts)
+   AND (pg_partition_root(c.oid) = pg_partition_root(%(oid)s::oid)) IS NOT TRUE
    AND c.oid NOT IN (SELECT d.refobjid FROM pg_rewrite r
                        JOIN pg_depend d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
                       WHERE r.ev_class = %(oid)s::oid AND r.ev_type = '1')

@@ -39,13 +39,12 @@ _MAX_EVENT_TYPE_LENGTH: Final = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OwnerFactsForBatch:
-    """What the owner node knows about a batch of a source's outbox rows.
+class BatchFacts:
+    """What our database knows about a batch of a source's outbox rows.
 
     Attributes:
         added_at: when the source was added.
-        taken: the event ids under which a row may be stored on the owner.
-        homes: the node of each tenant that does not live on the owner.
+        taken: the event ids under which a row may be stored.
         removals: for each tenant that was ever removed, when it was created again, on our
             monotonic clock, or None if it is still removed.
         discarded_until: by type of the rows without a time, where its last discard ends.
@@ -56,21 +55,19 @@ class OwnerFactsForBatch:
     compress: bool
     added_at: datetime
     taken: Collection[UUID]
-    homes: Mapping[str, str]
     removals: Mapping[str, float | None]
     discarded_until: Mapping[str, float]
-    is_fleet: bool
 
 
-def read_facts_from_owner_node(
+def read_batch_facts(
     conn: Connection[Any],
     lease: SourceLease,
     rows: Sequence[Row],
     *,
     environment: str | None,
     clock: Callable[[], float],
-) -> OwnerFactsForBatch:
-    """Read what the owner node knows about a batch of outbox rows. Raises SourceLeaseLostError."""
+) -> BatchFacts:
+    """Read what our database knows about a batch of outbox rows. Raises SourceLeaseLostError."""
     codec = python_codec_for(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
     types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows if row.event_type.isascii()}
@@ -83,41 +80,24 @@ def read_facts_from_owner_node(
         "environment": environment,
     }
     asked_at = clock()  # a later time would discard rows from just after a tenant's creation
-    results = fetch_all_with_raw_cursor(conn, _SQL.read_owner_node_facts, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _SQL.read_batch_facts, params, tuple_row)
     if not results:
         raise SourceLeaseLostError
-    (
-        now,
-        max_bytes,
-        require_sealed,
-        compress,
-        added_at,
-        taken,
-        homes,
-        removals,
-        schemas,
-        discards,
-        is_fleet,
-    ) = results[0]
-    return OwnerFactsForBatch(
+    now, max_bytes, require_sealed, compress, added_at, taken, removals, schemas, discards = (
+        results[0]
+    )
+    return BatchFacts(
         now=now,
         rules=EventValidationRules(max_bytes, require_sealed, schemas or {}, codec),
         compress=compress,
         added_at=added_at,
         taken=taken,
-        homes=homes or {},
         removals={
             tenant: None if age is None else asked_at - age
             for tenant, age in (removals or {}).items()
         },
         discarded_until={name: clock() - age for name, age in (discards or {}).items()},
-        is_fleet=is_fleet,
     )
-
-
-def find_taken_ids(conn: Connection[Any], ids: Collection[UUID]) -> list[UUID]:
-    """Return the event ids under which a row may be stored on this node."""
-    return [id_ for (id_,) in conn.execute(_SQL.find_taken_ids, {"ids": encode_uuid_array(ids)})]
 
 
 def list_stored(
@@ -151,48 +131,38 @@ def read_key(conn: Connection[Any], row: Row) -> StoredKey | None:
     return fetch_one(conn, StoredKey, _SQL.read_idempotency_key, params)
 
 
-class NodeRecordOfSource(NamedTuple):
-    """A node's record of a source. Unless ``is_intact``, the node may have lost recent events."""
+class SourceMark(NamedTuple):
+    """Our record of a source. Unless ``is_intact``, our database may have lost recent events."""
 
     server: str
     is_intact: bool
     relayed_at: datetime | None
 
 
-def node_accepts_source_lease(conn: Connection[Any], lease: SourceLease) -> bool:
-    """Return whether this node would accept events written under this lease."""
-    return bool(
-        fetch_value(
-            conn,
-            _SQL.node_accepts_source_lease,
-            lease.fencing_sql_params,
-        )
-    )
+def is_source_lease_accepted(conn: Connection[Any], lease: SourceLease) -> bool:
+    """Return whether our database would accept events written under this lease."""
+    return bool(fetch_value(conn, _SQL.is_source_lease_accepted, lease.fencing_sql_params))
 
 
-def store_fencing_token_on_node(conn: Connection[Any], lease: SourceLease) -> NodeRecordOfSource:
-    """Store the lease's fencing token on a node, so that the node refuses earlier lease holders.
+def store_fencing_token(conn: Connection[Any], lease: SourceLease) -> SourceMark:
+    """Store the lease's fencing token, so that our database refuses earlier lease holders.
 
-    Raises SourceLeaseLostError if the node already has a higher token.
+    Raises SourceLeaseLostError if a higher token is stored already.
     """
-    source_state = fetch_one(
+    mark = fetch_one(
         conn,
-        NodeRecordOfSource,
-        _SQL.store_fencing_token_on_node,
+        SourceMark,
+        _SQL.store_fencing_token,
         lease.fencing_sql_params,
     )
-    if source_state is None:
+    if mark is None:
         raise SourceLeaseLostError
-    return source_state
+    return mark
 
 
-def let_node_accept_events(
-    conn: Connection[Any], lease: SourceLease, source_state: NodeRecordOfSource
-) -> None:
-    """Let a node accept events again, once the rows that it may have lost have been requeued."""
-    conn.execute(
-        _SQL.let_node_accept_events, lease.fencing_sql_params | {"server": source_state.server}
-    )
+def accept_events_again(conn: Connection[Any], lease: SourceLease, mark: SourceMark) -> None:
+    """Accept events again, once the rows whose events may be lost have been requeued."""
+    conn.execute(_SQL.accept_events_again, lease.fencing_sql_params | {"server": mark.server})
 
 
 class ValidatedOutboxRow(NamedTuple):
@@ -203,8 +173,8 @@ class ValidatedOutboxRow(NamedTuple):
     trace: Trace | None
 
 
-class NodeCommitResult(NamedTuple):
-    """A committed batch: its time on the node's clock, and the rows that made no event."""
+class CommittedBatch(NamedTuple):
+    """A committed batch: its time on our database's clock, and the rows that made no event."""
 
     at: datetime
     skipped: Mapping[UUID, RowRefusedError | None]  # None: its id or its key is a repeat
@@ -217,16 +187,14 @@ def publish_rows(
     *,
     producer: Producer,
     now: float,
-    is_owner: bool,
-) -> NodeCommitResult | None:
-    """Write a batch's new events to a node. Return None, writing nothing, if it refuses the lease.
+) -> CommittedBatch | None:
+    """Write a batch's new events. Return None, writing nothing, if the lease is refused.
 
     ``now`` must be on the same clock as ``Row.published``.
     """
     params = {
         **lease.fencing_sql_params,
         **_event_params([accepted.sealed.event for accepted in batch]),
-        "is_owner": is_owner,
         "node": RELAYED_EVENT_HOST_PREFIX + lease.name,
         "ids": encode_uuid_array(accepted.sealed.id for accepted in batch),
         "key_ids": encode_text_array(accepted.sealed.key_id for accepted in batch),
@@ -242,7 +210,7 @@ def publish_rows(
     results = fetch_all_with_raw_cursor(conn, _SQL.publish_batch, params, tuple_row)
     if not results:
         return None
-    return NodeCommitResult(results[0][0], dict(_skipped_rows(batch, results, producer)))
+    return CommittedBatch(results[0][0], dict(_skipped_rows(batch, results, producer)))
 
 
 def _event_params(events: Sequence[NewEvent]) -> dict[str, object]:

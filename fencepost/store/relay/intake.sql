@@ -1,13 +1,10 @@
 -- Turns a source's outbox rows into events. Each statement commits by itself and is idempotent.
 
--- name: read_owner_node_facts
--- Runs on the owner node.
--- Returns which of a batch's event ids are taken, which node each tenant lives on, and the rules for publishing:
+-- name: read_batch_facts
+-- Returns which of a batch's event ids are taken, which of its tenants were removed, and the rules for publishing:
 -- the size limit, whether encryption is required, whether to compress, and the event types' schemas.
-SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress IS TRUE,
-       s.created_at, ARRAY({find_taken_ids}),
-       (SELECT json_object_agg(t.id, t.node) FROM webhook_tenants t
-         WHERE t.id = ANY (%(tenants)s) AND t.node IS NOT NULL),
+SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress,
+       s.created_at, ARRAY({taken_ids_query}),
        (SELECT json_object_agg(t.id, CASE WHEN t.removed_at IS NULL
                                           THEN date_part('epoch', fencepost_now() - t.created_at) END)
           FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant WHERE r.tenant = ANY (%(tenants)s)),
@@ -16,14 +13,13 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress IS TRU
        (SELECT json_object_agg(t.name, date_part('epoch', fencepost_now() - r.until) ORDER BY r.until)
           FROM unnest(%(undated_types)s::text[]) t(name)
           JOIN webhook_discard_rules r ON r.state <> 'CANCELLED' AND r.until <= fencepost_now()
-                                      AND fencepost_is_held(t.name, r.patterns)),
-       EXISTS (SELECT FROM webhook_nodes)
+                                      AND fencepost_is_held(t.name, r.patterns))
   FROM webhook_sources s CROSS JOIN webhook_publish_settings p
  WHERE s.id = %(source_id)s
    AND s.fencing_token = %(fencing_token)s                     -- guard: the lease was lost
    AND {is_environment_accepted}                                    -- guard: a restore has put a copy under the worker
 
--- name: find_taken_ids
+-- name: taken_ids_query
 -- The ids that an event or a refused row has, or from which its id may be derived: see fencepost/relay/identity.py.
 SELECT i.id
   FROM (SELECT id, (left(id::text, 24) || '000000000000')::uuid, (left(id::text, 24) || 'ffffffffffff')::uuid
@@ -66,13 +62,12 @@ SELECT k.event_id, k.mac, (SELECT e.only_subscription_id FROM webhook_events e W
 -- The value changes with every restart, failover and restore, any of which may lose commits.
 concat(date_part('epoch', pg_postmaster_start_time()), ' ', 'webhook_events'::regclass::oid)
 
--- name: node_accepts_source_lease
+-- name: is_source_lease_accepted
 SELECT m.fencing_token = %(fencing_token)s AND m.server = {server_run_id} FROM webhook_source_marks m
  WHERE m.source_id = %(source_id)s
 
--- name: store_fencing_token_on_node
--- Stores on a node the fencing token of a worker's lease on a source,
--- so that the node refuses the source's earlier lease holders.
+-- name: store_fencing_token
+-- Stores the fencing token of a worker's lease on a source, so that the source's earlier lease holders are refused.
 -- Waits if an earlier holder is still writing a batch.
 INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(source_id)s, %(fencing_token)s)
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
@@ -80,20 +75,20 @@ INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(sourc
    AND m.fencing_token <= excluded.fencing_token               -- guard: a later holder was here
 RETURNING {server_run_id} AS server, m.server IS NOT DISTINCT FROM {server_run_id} AS is_intact, m.relayed_at
 
--- name: let_node_accept_events
+-- name: accept_events_again
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
 
 -- name: publish_batch
 -- Writes a batch of events.
--- Returns no row if the node refuses the worker's lease on the source.
+-- Returns no row if the worker's lease on the source is refused.
 -- Otherwise returns at least one row: one for each refused event and each id or idempotency key that was already used.
--- On the owner it waits only briefly for a producer that holds a key, since all sources share a few connections.
+-- It waits only briefly for a producer that holds a key, since all sources share a few connections.
 WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s
        AND m.fencing_token = %(fencing_token)s                 -- guard: a later holder was here
        AND m.server = {server_run_id}                          -- guard: older rows may have to be relayed again first
-    RETURNING m.relayed_at, CASE WHEN %(is_owner)s THEN set_config('lock_timeout', '250ms', true) END
+    RETURNING m.relayed_at, set_config('lock_timeout', '250ms', true)
 ),
 -- A row that was committed late keeps the time of its insert if a discard of unsent events covers that.
 times AS (

@@ -81,12 +81,10 @@ class OutboxReadParams:
     """The parameters that all reads of the outbox table share.
 
     Attributes:
-        blocked: the tenants whose rows are skipped.
         max_row_bytes: a larger row is returned without its content.
         caught_up: the time of the last read that reached the end of the waiting rows.
     """
 
-    blocked: Collection[str]
     max_row_bytes: int
     caught_up: LocalAndSourceTime | None
 
@@ -179,7 +177,7 @@ class SourceOutboxTable:
         keeps_rows: bool,
     ) -> OutboxReadResult:
         """Read the oldest waiting rows of these tenants, or of all others, for about a second."""
-        skips_rows = keeps_rows or tenants or read_params.blocked
+        skips_rows = keeps_rows or tenants
         read = self.read_batch(
             _SQL.waiting_rows_of_tenants_query if skips_rows else _SQL.all_waiting_rows_query,
             read_params,
@@ -257,7 +255,6 @@ class SourceOutboxTable:
         began = self._clock()
         results = self.run_statement(
             _SQL.read_batch.replace("{rows_query}", rows_sql).replace("{extent}", extent_sql),
-            blocked=list(read_params.blocked),
             limit=MAX_BATCH_ROWS,
             max_bytes=MAX_RELAY_BATCH_BYTES,
             max_row_bytes=read_params.max_row_bytes,

@@ -102,7 +102,6 @@ SELECT * FROM {table} o WHERE o.id > {scan_start_id} AND {is_unrelayed} ORDER BY
 SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {scan_start_id} ORDER BY o.id LIMIT %(max_scanned)s) o
  WHERE {is_unrelayed}
    AND (coalesce(o.tenant, '') = ANY (%(tenants)s::text[])) = %(are_included)s -- guard: another track has the tenant's older rows
-   AND (o.tenant = ANY (%(blocked)s::text[])) IS NOT TRUE         -- guard: rows that wait for their node would fill the batches
  ORDER BY o.id LIMIT %(limit)s
 
 -- name: scan_start_id

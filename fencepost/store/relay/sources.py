@@ -1,4 +1,4 @@
-"""Stores sources, and leases each to one worker. Changes need a transaction on the owner node."""
+"""Stores sources, and leases each to one worker. Changes need a transaction."""
 
 import json
 from collections.abc import Collection, Sequence

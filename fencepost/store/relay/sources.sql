@@ -1,4 +1,4 @@
--- Sources, each with the lease of the worker that relays it. In a fleet, only the owner node stores sources.
+-- Sources, each with the lease of the worker that relays it.
 
 -- name: list_sources
 SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.paused_at,
@@ -56,7 +56,7 @@ SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 -- name: take_source_leases
 -- Leases sources that no worker is relaying.
 -- The new fencing token is at least the time in milliseconds,
--- so that even after this database is restored it exceeds the tokens that other nodes have stored for the source.
+-- so that even after this database is restored it exceeds the tokens of earlier lease holders, who may still run.
 WITH free AS MATERIALIZED (
     SELECT s.id, s.deletions -> s.fencing_token::text AS deletions FROM webhook_sources s
      WHERE s.id <> ALL (%(passed_over)s::uuid[])
@@ -80,7 +80,7 @@ RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_sch
 -- A figure that a relay has not measured yet keeps its stored value.
 -- Returns the leases that are still held.
 -- A locked source is skipped, so it delays no other.
--- A lease that is released during a backoff runs on without a worker, so that no worker of any version tries early.
+-- A lease that is released during a backoff runs on without a worker, so that no worker tries early.
 WITH reports AS MATERIALIZED (
     SELECT r.*, (%(problems)s::text[])[r.place] AS problem, (%(warnings)s::text[])[r.place] AS warnings
       FROM jsonb_to_recordset(%(reports)s::jsonb) AS r(

@@ -48,7 +48,6 @@ def draft_backfill(
     reason: str | None = None,
     rate: float | None = None,
     actor: str,
-    portion_of: UUID | None = None,
 ) -> Replay:
     """Draft a replay of the events that a subscription would get today but has no delivery for.
 
@@ -66,24 +65,14 @@ def draft_backfill(
     }
     if types_while_off:
         stored_filter[_PASSED_BY_FILTER_KEY] = ["1"]
-    return _store_backfill_draft(
-        conn, sub, stored_filter, reason, rate, actor=actor, portion_of=portion_of
-    )
+    return _store_backfill_draft(conn, sub, stored_filter, reason, rate, actor=actor)
 
 
-def redraft_backfill(
-    conn: Connection[Any], original: Replay, *, actor: str, portion_of: UUID | None = None
-) -> Replay:
+def redraft_backfill(conn: Connection[Any], original: Replay, *, actor: str) -> Replay:
     """Draft a backfill of what an earlier one has not sent, with its period, reason and rate."""
     sub = get_subscription(conn, UUID(original.filter["sub"][0]))
     return _store_backfill_draft(
-        conn,
-        sub,
-        original.filter,
-        original.reason,
-        original.rate_per_second,
-        actor=actor,
-        portion_of=portion_of,
+        conn, sub, original.filter, original.reason, original.rate_per_second, actor=actor
     )
 
 
@@ -95,7 +84,6 @@ def _store_backfill_draft(
     rate: float | None,
     *,
     actor: str,
-    portion_of: UUID | None,
 ) -> Replay:
     require_transaction(conn)
     params = _backfill_sql_params(sub, stored_filter) | {
@@ -108,7 +96,7 @@ def _store_backfill_draft(
         "wanted_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
         "wanted_misdated_query": _wanted_events_sql(stored_filter, _SQL.is_event_misdated),
     }
-    return bulk.store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, **events)
+    return bulk.store_draft(conn, Replay, _SQL.draft_backfill, params, **events)
 
 
 def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) -> sql.Composed:

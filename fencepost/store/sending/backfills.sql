@@ -59,7 +59,7 @@ t AS MATERIALIZED (SELECT fencepost_now() AS now),
 drafted AS (
     INSERT INTO webhook_replays
            (id, filter, snapshot, reason, rate_per_second, matched, eligible, created_by, created_at, expires_at)
-    SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s, %(rate)s,
+    SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s, %(rate)s,
            c.n, c.n, %(actor)s, t.now, t.now + %(life)s
       FROM (SELECT count(*) AS n FROM missed) c CROSS JOIN t
     RETURNING *

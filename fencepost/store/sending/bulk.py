@@ -16,16 +16,11 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import (
-    FILTER_PARAMETERS,
-    DeliveryFilter,
-    format_time_bound,
-    parse_time_bound,
-)
+from fencepost.deliveries.filters import DeliveryFilter, format_time_bound, parse_time_bound
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.models import MAX_REPLAY_RATE_PER_SECOND, BulkAction, Discard, Replay
+from fencepost.models import MAX_REPLAY_RATE_PER_SECOND, BulkAction
 from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
@@ -34,7 +29,7 @@ from fencepost.store.history.audit import (
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
 from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_value, read_database_time
+from fencepost.store.rows import fetch_all, read_database_time
 
 _SQL = load_named_statements("sending/bulk.sql")
 
@@ -47,7 +42,7 @@ MISSED_SINCE_FILTER_KEY: Final = "missed_since"
 PauseResumeOrCancel = Literal["pause", "resume", "cancel"]
 """What an operator can do to a bulk action. Only replays can be paused and resumed."""
 
-STATE_CHANGE_BY_COMMAND: Final[
+_STATE_CHANGE_BY_COMMAND: Final[
     Mapping[PauseResumeOrCancel, tuple[list[str], Mapping[str, object]]]
 ] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
@@ -75,7 +70,7 @@ def action_columns_sql(kind: type[BulkAction], table: str | None = None) -> sql.
             column=column("started_by"), other="an operator", name=sql.SQL("started_by")
         ),
     }
-    names = (each.name for each in fields(kind) if each.name != "portions")
+    names = (each.name for each in fields(kind))
     return sql.SQL(", ").join(masked_columns.get(name, column(name)) for name in names)
 
 
@@ -147,53 +142,33 @@ def draft_action[ActionT: BulkAction](
     reason: str | None,
     failed_since: datetime | None = None,
     original: UUID | None = None,
-    portion_of: UUID | None = None,
     **terms: object,
 ) -> ActionT:
     """Count the deliveries in ``scope`` and store a draft, without changing any of them.
 
     A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
     are extra parameters for ``statement``. ``original`` is the replay that a redraft comes from.
-    With ``portion_of``, the draft is this node's portion of that action; see
-    ``store_counts_per_node``.
     """
     require_transaction(conn)
     conn.execute(_SQL.lock_out_expiry)
-    _check_workers_support_filter(conn, scope)
     scope = _strip_plaintext_reference(
         conn, resolve_relative_times(conn, scope.with_dlq_as_default_state())
     )
-    period: list[str] = []
-    if failed_since:
-        period = format_time_bound(failed_since) + format_time_bound(scope.until)
-    conditions, params = filter_and_period_to_sql(scope, period)
+    conditions, params = filter_and_period_to_sql(scope, failed_since)
     if original is not None:
         conditions = sql.SQL(_SQL.is_unchanged_since_original_draft).format(conditions=conditions)
-    period_filter = {FAILED_SINCE_FILTER_KEY: period} if period else {}
+    stored_filter = scope.to_json()
+    if failed_since:
+        period = format_time_bound(failed_since) + format_time_bound(scope.until)
+        stored_filter |= {FAILED_SINCE_FILTER_KEY: period}
     params |= {
-        "filter": Jsonb(scope.to_json() | period_filter),
+        "filter": Jsonb(stored_filter),
         "reason": validate_action_reason(reason),
         "actor": actor,
         "original": original,
         **terms,
     }
-    return store_draft(conn, kind, statement, params, portion_of, conditions=conditions)
-
-
-def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
-    for name in scope.to_params():
-        revision = FILTER_PARAMETERS[name].since
-        if revision and _is_any_worker_older(conn, revision):
-            raise ConflictError(
-                f"A worker that is still running does not know the filter {name}."
-                " Select by subscription and time until all workers are upgraded."
-            )
-
-
-def _is_any_worker_older(conn: Connection[Any], revision: str) -> bool:
-    """Return whether a running worker is older than this revision."""
-    oldest = fetch_value(conn, _SQL.read_oldest_worker_revision)
-    return bool(oldest and oldest < revision)
+    return store_draft(conn, kind, statement, params, conditions=conditions)
 
 
 def store_draft[ActionT: BulkAction](
@@ -201,38 +176,28 @@ def store_draft[ActionT: BulkAction](
     kind: type[ActionT],
     statement: LiteralString,
     params: Mapping[str, Any],
-    portion_of: UUID | None,
     **parts: sql.Composable,
 ) -> ActionT:
-    """Run a statement that inserts a draft. Audit it, unless it is only a node's portion."""
-    lifetime = DRAFT_LIFETIME if portion_of is None else timedelta(0)
-    params = {**params, "portion_of": portion_of, "life": lifetime}
-    (action,) = query_actions(conn, kind, statement, params, **parts)
-    if portion_of is None:
-        audit_action(conn, action, "draft", actor=params["actor"], affected=0)
-    else:
-        check_tenant_not_moving(conn, action)
+    """Run a statement that inserts a draft, and audit it."""
+    (action,) = query_actions(conn, kind, statement, {**params, "life": DRAFT_LIFETIME}, **parts)
+    _audit_action(conn, action, "draft", actor=params["actor"], affected=0)
     return action
 
 
 def filter_and_period_to_sql(
-    scope: DeliveryFilter, period: Sequence[str]
+    scope: DeliveryFilter, failed_since: datetime | None
 ) -> tuple[sql.Composed, dict[str, Any]]:
-    """Return the SQL conditions for a scope, and for the ``period`` in which deliveries failed.
+    """Return the SQL conditions for a scope, and for the period in which deliveries failed.
 
-    ``period`` is a start and an optional end. With an end, ``scope.until`` limits when the event
-    was published. A draft stored by version 0.3.0 has no end, and ``scope.until`` keeps its usual
-    meaning, so that the replay sends no more than the draft counted.
+    With ``failed_since``, ``scope.until`` limits when the event was published.
     """
-    if not period:
+    if failed_since is None:
         return filter_to_sql(scope)
-    since, *end = map(datetime.fromisoformat, period)
-    delivery_filter = replace(scope, until=None) if end else scope
-    conditions, params = filter_to_sql(delivery_filter)
+    conditions, params = filter_to_sql(replace(scope, until=None))
     conditions = sql.SQL(_SQL.failed_since_condition).format(conditions=conditions)
-    if end:
+    if scope.until is not None:
         conditions = sql.SQL(_SQL.published_before_condition).format(conditions=conditions)
-    return conditions, params | {FAILED_SINCE_FILTER_KEY: since, "published_before": scope.until}
+    return conditions, params | {"failed_since": failed_since, "published_before": scope.until}
 
 
 def read_time_in_stored_filter(
@@ -285,14 +250,12 @@ def start_action[ActionT: BulkAction](
     reason: str | None = None,
     confirm: int | None = None,
     cleared: Sequence[str] = (),
-    whole: ActionT | None = None,
     **terms: object,
 ) -> ActionT:
     """Start a drafted bulk action. Starting it again with the same values does nothing.
 
     ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
-    The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is the action summed over all
-    nodes, and the draft is this node's portion of it.
+    The columns in ``cleared`` are set to NULL.
 
     Raises:
         ConflictError: the draft is expired, cancelled or empty, or was started with other values.
@@ -303,33 +266,28 @@ def start_action[ActionT: BulkAction](
     overrides: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
     overrides |= dict.fromkeys(cleared)
     requested_action = replace(action, **overrides)
-    whole = whole or action
-    if confirm is not None and confirm != whole.eligible:
-        raise InvalidInputError("confirm", f"confirm must be {whole.eligible}, the eligible count")
+    if confirm is not None and confirm != action.eligible:
+        raise InvalidInputError("confirm", f"confirm must be {action.eligible}, the eligible count")
     if action.state != "DRAFT":
         if requested_action != action or action.state == "CANCELLED":
             raise ConflictError(f"{action_kind_and_id(action)} is {action.state}; draft a new one.")
         return action
-    if min(action.expires_at, whole.expires_at) <= read_database_time(conn):
+    if action.expires_at <= read_database_time(conn):
         raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
     if not (action.eligible or is_of_unsent(action)):
         raise ConflictError(
-            f"The draft {id_} has nothing to {kind.thing}: of {whole.matched} deliveries that"
+            f"The draft {id_} has nothing to {kind.thing}: of {action.matched} deliveries that"
             " match its filter none is eligible."
         )
     if requested_action.reason is None:
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
-    check_tenant_not_moving(conn, action)
-    started = update_action(
+    started = _update_action(
         conn, action, _SQL.start_action, {"state": "RUNNING", **overrides}, actor=actor
     )
     # Fill in started_by and reason: queries hide both from a tenant until the start is in its audit
     # log, and that entry is not written yet.
     started = replace(started, started_by=actor, reason=requested_action.reason)
-    audited_action = replace(
-        started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes
-    )
-    audit_action(conn, audited_action, "start", actor=actor, affected=whole.eligible)
+    _audit_action(conn, started, "start", actor=actor, affected=started.eligible)
     return started
 
 
@@ -341,14 +299,14 @@ def pause_resume_or_cancel[ActionT: BulkAction](
     Raises:
         ConflictError: the action's state does not allow the change.
     """
-    from_states, values = STATE_CHANGE_BY_COMMAND[verb]
+    from_states, values = _STATE_CHANGE_BY_COMMAND[verb]
     action = lock_action(conn, kind, id_)
     if action.state == values["state"]:
         return action
-    updated_action = update_action(
+    updated_action = _update_action(
         conn, action, _SQL.pause_resume_or_cancel, values, from_states=from_states
     )
-    audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining)
+    _audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining)
     return updated_action
 
 
@@ -360,7 +318,7 @@ def _query_action_or_raise[ActionT: BulkAction](
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
-def update_action[ActionT: BulkAction](
+def _update_action[ActionT: BulkAction](
     conn: Connection[Any],
     action: ActionT,
     statement: LiteralString,
@@ -374,14 +332,9 @@ def update_action[ActionT: BulkAction](
     params |= {"id": action.id, **values}
     for updated_action in query_actions(conn, type(action), statement, params, values=assignments):
         return updated_action
-    raise wrong_action_state_error(action)
-
-
-def wrong_action_state_error(action: BulkAction) -> ConflictError:
-    """Return the error for a start, pause, resume or cancel that the action's state forbids."""
     state = "still a draft" if action.state == "DRAFT" else action.state.lower()
     advice = " Start a new one for the rest." if action.state == "CANCELLED" else ""
-    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{advice}")
+    raise ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{advice}")
 
 
 def query_actions[ActionT: BulkAction](
@@ -408,21 +361,10 @@ def action_kind_and_id(action: BulkAction) -> str:
     return f"{action.thing.capitalize()} {action.id}"
 
 
-def audit_action(
-    conn: Connection[Any],
-    action: BulkAction,
-    verb: str,
-    *,
-    actor: str,
-    affected: int,
-    nodes: Sequence[str] = (),
+def _audit_action(
+    conn: Connection[Any], action: BulkAction, verb: str, *, actor: str, affected: int
 ) -> None:
-    """Add an audit log entry. ``nodes`` defaults to every node that has eligible deliveries."""
     params = {"filter": action.filter, "reason": action.reason, **action.kind_specific_options}
-    if action.nodes and action.tenant is None:  # hide node names from tenants' audit logs
-        params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
-        if action.nodes_left_out_of_draft:
-            params["nodes_left_out"] = action.nodes_left_out_of_draft
     write_audit_entry(
         conn,
         actor=actor,
@@ -445,51 +387,3 @@ def validate_replay_rate(rate: object) -> float | None:
             f"rate_per_second must be above 0 and at most {MAX_REPLAY_RATE_PER_SECOND:.0f}",
         )
     return float(rate)
-
-
-def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
-    """Expire the drafts that may include a tenant's deliveries, as the tenant's move begins.
-
-    Raises:
-        ConflictError: a running or paused bulk action may include the tenant's deliveries.
-    """
-    require_transaction(conn)
-    for kind in (Replay, Discard):
-        covers = _action_affects_tenant_sql(kind, sql.Placeholder("tenant"))
-        params = {"tenant": tenant}
-        conn.execute(
-            sql.SQL(_SQL.expire_tenant_drafts).format(
-                table=action_table_identifier(kind), affects_tenant=covers
-            ),
-            params,
-        )
-        for action in query_actions(
-            conn, kind, _SQL.find_unfinished_action_of_tenant, params, affects_tenant=covers
-        ):
-            raise ConflictError(
-                f"{action_kind_and_id(action)} is {action.state} and may include deliveries of"
-                " this tenant; let it finish or cancel it, then move the tenant."
-            )
-
-
-def check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
-    """Raise ConflictError if an action may include deliveries of a tenant that is being moved."""
-    covers = _action_affects_tenant_sql(type(action), sql.Identifier("m", "tenant"))
-    query = sql.SQL(_SQL.find_moving_tenant).format(
-        table=action_table_identifier(type(action)), affects_tenant=covers
-    )
-    if tenant := fetch_value(conn, query, {"id": action.id}):
-        tenant_label = f"tenant {tenant}" if action.tenant is None else "this account"
-        raise ConflictError(
-            f"The deliveries of {tenant_label} are being moved; try again after that."
-        )
-
-
-def _action_affects_tenant_sql(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
-    """Return the SQL condition that an action may include a tenant's deliveries."""
-    has_subscription = (
-        _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
-    )
-    return sql.SQL(_SQL.action_affects_tenant).format(
-        tenant=tenant, has_subscription=sql.SQL(has_subscription)
-    )

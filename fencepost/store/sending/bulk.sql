@@ -14,9 +14,6 @@ CASE WHEN fencepost_tenant() IS NULL OR {started_at} IS NULL
             LIMIT 1)
      THEN {column} ELSE {other} END AS {name}
 
--- name: read_oldest_worker_revision
-SELECT oldest FROM webhook_worker_revisions()
-
 -- name: get_bulk_action
 SELECT {columns} FROM {table} WHERE id = %(id)s
 
@@ -75,31 +72,6 @@ AND d.updated_at < (SELECT r.created_at FROM webhook_replays r WHERE r.id = %(or
                   OR d.event_id < (SELECT fencepost_uuid7_floor(%(published_before)s + interval '1 hour'))
                      AND (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s
                   OR d.event_id IN (SELECT id FROM webhook_misdated_events(NULL, %(published_before)s)))
-
--- name: action_affects_tenant
--- Whether a bulk action may still touch deliveries of this tenant's events.
--- If so, the tenant cannot move to another node, because the action's snapshot is meaningless there.
-coalesce(r.filter -> 'tenant' ? {tenant}, true) AND (r.eligible > 0 OR r.filter ? 'unsent')
-AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.tenant IN ({tenant}, '*') AND {has_subscription})
-
--- name: replay_has_subscription
-EXISTS (SELECT FROM webhook_replay_parts p
-         WHERE p.replay_id = r.id AND p.subscription_id = s.id AND p.next_batch_at IS NOT NULL)
-
--- name: discard_has_subscription
-coalesce(r.filter -> 'sub' ? s.id::text, true)
-
--- name: find_moving_tenant
-SELECT m.tenant FROM webhook_residents m JOIN {table} r ON r.id = %(id)s
- WHERE m.state IN ('arriving', 'leaving') AND {affects_tenant}
- LIMIT 1
-
--- name: expire_tenant_drafts
-UPDATE {table} r SET expires_at = fencepost_now()
- WHERE r.state = 'DRAFT' AND r.expires_at > fencepost_now() AND {affects_tenant}
-
--- name: find_unfinished_action_of_tenant
-SELECT {columns} FROM {table} r WHERE r.state IN ('RUNNING', 'PAUSED') AND {affects_tenant} ORDER BY r.id LIMIT 1
 
 -- name: lock_out_expiry
 -- Keeps the dead letters that a draft counts from expiring before it is committed. See history/expiry.sql.

@@ -118,9 +118,8 @@ def mark_action_failed(conn: Connection[Any], action: BulkAction, failure: str) 
 
 @dataclass(frozen=True, slots=True)
 class ReplayPartCursor:
-    """How far a replay or backfill has come with one subscription on this node."""
+    """How far a replay or backfill has come with one subscription."""
 
     subscription_id: UUID
     last_at: datetime | None
     last_id: UUID | None
-    fraction: float

@@ -28,17 +28,10 @@ DISCARD_BATCH_SIZE: Final = 500
 
 
 def draft_discard(
-    conn: Connection[Any],
-    scope: DeliveryFilter,
-    *,
-    reason: str | None = None,
-    actor: str,
-    portion_of: UUID | None = None,
+    conn: Connection[Any], scope: DeliveryFilter, *, reason: str | None = None, actor: str
 ) -> Discard:
     """Draft a discard. Deliveries are eligible unless leased, delivered or already discarded."""
-    return bulk.draft_action(
-        conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason, portion_of=portion_of
-    )
+    return bulk.draft_action(conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason)
 
 
 def draft_unsent_discard(
@@ -48,7 +41,6 @@ def draft_unsent_discard(
     in_sources: Mapping[str, int | None],
     reason: str | None = None,
     actor: str,
-    portion_of: UUID | None = None,
 ) -> Discard:
     """Draft a discard of unsent events. Leased deliveries are eligible too."""
     require_transaction(conn)
@@ -58,7 +50,7 @@ def draft_unsent_discard(
         "reason": validate_action_reason(reason),
         "actor": actor,
     }
-    return bulk.store_draft(conn, Discard, unsent.DRAFT_SQL, params, portion_of)
+    return bulk.store_draft(conn, Discard, unsent.DRAFT_SQL, params)
 
 
 def is_any_discard_running(conn: Connection[Any]) -> bool:

@@ -14,7 +14,7 @@ counted AS MATERIALIZED (
 )
 INSERT INTO webhook_discards
        (id, filter, snapshot, reason, matched, eligible, created_by, created_at, expires_at)
-SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s, c.matched,
+SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s, c.matched,
        c.eligible, %(actor)s, t.now, t.now + %(life)s
   FROM counted c CROSS JOIN t
 RETURNING {columns}

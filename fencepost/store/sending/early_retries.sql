@@ -2,7 +2,7 @@
 
 -- name: sleeping_retries_subquery
 -- The retries of subscription o.id that are not due within a probe's interval, whether or not they are deferred.
--- "wakes_at" is the earliest time that their Retry-After allows. If 0.5.0 did not record it, they keep their schedule.
+-- "wakes_at" is the earliest time that their Retry-After allows. If none is recorded, they keep their schedule.
 SELECT d.id, d.seq, d.event_id, d.event_type, d.attempt_count, d.due_at, a.created_at AS failed_at, w.wakes_at,
        d.deferred_for = 'endpoint' AND d.next_attempt_at = d.deferred_until AS has_awaited_endpoint
   FROM (SELECT d.*, d.next_attempt_at AS due_at FROM webhook_deliveries d

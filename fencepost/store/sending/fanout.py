@@ -201,7 +201,7 @@ def try_lock_fan_out(conn: Connection[Any]) -> bool:
 def read_outbox(
     conn: Connection[Any], max_rows: int, *, max_bytes: int | None = None, lock: bool = False
 ) -> list[OutboxRow]:
-    """Return the oldest outbox rows, except those under embargo or set aside after an error.
+    """Return the oldest outbox rows, except those set aside after an error.
 
     A payload above ``max_bytes`` is left for ``load_large_payloads``. With ``lock``, rows that
     another session has locked are skipped. That preserves the order only under the fan-out lock.

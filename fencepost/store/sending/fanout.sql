@@ -20,9 +20,8 @@ SELECT setval('webhook_asleep_until', 0);
 
 -- name: poll_outbox
 -- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
-WITH {embargoed_tenants_cte}
-SELECT EXISTS (SELECT FROM webhook_outboxes o
-                WHERE o.id >= (SELECT first_id FROM embargoed) AND {can_fan_out_event(o.tenant)}) AS is_waiting,
+-- The order keeps the plan on the primary keys.
+SELECT (SELECT true FROM webhook_outboxes o WHERE {can_fan_out_event} ORDER BY o.id LIMIT 1) IS TRUE AS is_waiting,
        (SELECT s.last_value > date_part('epoch', fencepost_now()) FROM webhook_asleep_until s) AS is_marked,
        pg_sequence_last_value('webhook_silent_commits') AS last_silent,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
@@ -43,30 +42,16 @@ SELECT r.place, r.subscription_id, r.tenant, r.filter FROM webhook_recipients(%(
 -- name: try_lock_fan_out
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, {short_lock_timeout};
 
--- name: embargoed_tenants_cte
--- On a node of a fleet, a tenant's events are embargoed until the edits that concern the tenant have reached the node.
--- Scans of the outbox start at the first event that is not embargoed.
-embargoed AS MATERIALIZED (
-    SELECT h.tenants,
-           CASE h.tenants WHEN '{}' THEN 0 ELSE webhook_first_unheld() END AS first_id,
-           CASE h.tenants WHEN '{}' THEN 0 ELSE webhook_first_unheld_without_tenant() END AS first_id_without_tenant
-      FROM (SELECT webhook_held_tenants() OFFSET 0) AS h(tenants)
-)
-
--- name: can_fan_out_event(tenant)
--- Whether an event is neither set aside after an error nor embargoed for a configuration edit.
--- Fencepost's own alerts are never embargoed, since they may be reporting the embargo.
+-- name: can_fan_out_event
+-- Whether an event is not set aside after an error.
 o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
-AND (NOT (SELECT tenants FROM embargoed) && ARRAY[coalesce({tenant}, ''), '*']
-     OR {tenant} IS NULL
-        AND (SELECT {is_own_type(a.event_type)} FROM webhook_events a WHERE a.id = o.event_id))
 
 -- name: ready_outbox_rows
 -- The outbox rows that are ready for fan-out. Statements that embed this add their own ORDER BY, LIMIT and lock.
-SELECT o.id, o.event_id, o.payload FROM webhook_outbox o WHERE {can_fan_out_event(NULL::text)}
+SELECT o.id, o.event_id, o.payload FROM webhook_outbox o WHERE {can_fan_out_event}
 
 -- name: ready_tenant_outbox_rows
-SELECT o.id, o.event_id, o.payload FROM webhook_tenant_outbox o WHERE {can_fan_out_event(o.tenant)}
+SELECT o.id, o.event_id, o.payload FROM webhook_tenant_outbox o WHERE {can_fan_out_event}
 
 -- name: event_details_query
 -- Adds to each chosen row what the fan-out needs to know of its event.
@@ -99,13 +84,10 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
     ON true
 
 -- name: read_outbox
-WITH {embargoed_tenants_cte},
-chosen AS (
-    SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
-                    ORDER BY o.id LIMIT %(batch)s {lock}) o
+WITH chosen AS (
+    SELECT * FROM ({ready_outbox_rows} ORDER BY o.id LIMIT %(batch)s {lock}) o
     UNION ALL
-    SELECT * FROM ({ready_tenant_outbox_rows} AND o.id >= (SELECT first_id FROM embargoed)
-                    ORDER BY o.id LIMIT %(batch)s {lock}) o
+    SELECT * FROM ({ready_tenant_outbox_rows} ORDER BY o.id LIMIT %(batch)s {lock}) o
      ORDER BY id
      LIMIT %(batch)s
 )
@@ -124,7 +106,7 @@ SELECT coalesce(bool_or(s.ordered AND s.removed_at IS NULL), false) FROM webhook
 -- Reads the next tenants' outbox rows for a batch from a backlog, in one round trip.
 -- Returns at least one row.
 -- The first column is the tenant after which the next batch continues.
-WITH RECURSIVE {embargoed_tenants_cte},
+WITH RECURSIVE
 -- One index lookup for each tenant, however many events it has.
 found AS (
     SELECT %(after)s::text COLLATE "C" AS tenant, 0 AS n WHERE NOT ({has_ordered_global_subscription})
@@ -150,13 +132,11 @@ turns AS MATERIALIZED (
          CROSS JOIN LATERAL (
                {ready_tenant_outbox_rows} AND o.tenant BETWEEN t.tenant AND t.tenant
                 ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
-         WHERE t.n > 0 AND t.tenant <> ALL ((SELECT tenants FROM embargoed)::text[])
+         WHERE t.n > 0
         UNION ALL
-        (SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
-                         ORDER BY o.id LIMIT (SELECT size FROM share) {lock}) o
+        (SELECT * FROM ({ready_outbox_rows} ORDER BY o.id LIMIT (SELECT size FROM share) {lock}) o
          UNION ALL
          SELECT * FROM ({ready_tenant_outbox_rows} AND o.tenant IS NULL
-                        AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
                          ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
           ORDER BY id LIMIT (SELECT size FROM share))
         OFFSET 0) o
@@ -167,11 +147,9 @@ batch AS MATERIALIZED (SELECT unnest(%(known)s::bigint[] || ARRAY(SELECT id FROM
 chosen AS (
     SELECT * FROM turns
     UNION ALL
-    (SELECT * FROM ({ready_outbox_rows} AND o.id >= (SELECT first_id_without_tenant FROM embargoed)
-                       AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
+    (SELECT * FROM ({ready_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
      UNION ALL
-     SELECT * FROM ({ready_tenant_outbox_rows} AND o.id >= (SELECT first_id FROM embargoed)
-                       AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
+     SELECT * FROM ({ready_tenant_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
       ORDER BY id LIMIT %(ahead)s)
 )
 SELECT s.next_after, d.id IN (SELECT id FROM batch) AS is_turn, d.*

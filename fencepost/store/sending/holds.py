@@ -1,7 +1,6 @@
-"""Stores holds on one database. ``deferrals`` and ``leases`` obey them."""
+"""Stores holds. ``deferrals`` and ``leases`` obey them."""
 
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Iterable
 from typing import Any, Final
 from uuid import UUID
 
@@ -12,7 +11,7 @@ from fencepost.deliveries.holds import EVERYTHING, MAX_STANDING, Hold, OnHoldCou
 from fencepost.errors import ConflictError
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_column, fetch_value, read_database_time
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.sending import deferrals
 
 _SQL: Final = load_named_statements("sending/holds.sql")
@@ -45,35 +44,10 @@ def add_hold(conn: Connection[Any], types: list[str], reason: str, *, actor: str
 
 def release_hold(conn: Connection[Any], hold: Hold, *, actor: str) -> Hold:
     """Release a hold, unless somebody has just done so."""
-    if save_hold(conn, replace(hold, released_by=actor, released_at=read_database_time(conn))):
+    if conn.execute(_SQL.release_hold, {"id": hold.id, "actor": actor}).rowcount:
         params = {"event_types": hold.event_types}
         log_single_object_action(conn, actor, "hold.release", hold.id, params)
     return next(each for each in list_holds(conn, [hold.id]) if each.id == hold.id)
-
-
-def save_hold(conn: Connection[Any], hold: Hold) -> bool:
-    """Store a hold or its release. Return whether this database lacked it."""
-    return bool(conn.execute(_SQL.save_hold, asdict(hold)).rowcount)
-
-
-def exchange_holds(one: Connection[Any], other: Connection[Any]) -> None:
-    """Give each of two nodes the holds and releases that only the other has."""
-    on_one = {hold.id for hold in list_holds(one)}
-    on_other = {hold.id for hold in list_holds(other)}
-    if differing := on_one ^ on_other:
-        merged = merge_holds([list_holds(one, differing), list_holds(other, differing)])
-        # Releases come last, or a node could send before it has the hold that replaced one.
-        for hold in sorted(merged, key=lambda hold: hold.released_at is not None):
-            save_hold(one, hold)
-            save_hold(other, hold)
-
-
-def merge_holds(by_node: Iterable[Sequence[Hold]]) -> list[Hold]:
-    """Merge the nodes' rows, oldest first. A release on any node counts."""
-    merged: dict[UUID, Hold] = {}
-    for holds in by_node:
-        merged |= {hold.id: hold for hold in holds if hold.released_at or hold.id not in merged}
-    return sorted(merged.values(), key=lambda hold: (hold.started_at, hold.id))
 
 
 def confirm_holds(conn: Connection[Any]) -> bool:

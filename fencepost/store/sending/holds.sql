@@ -1,6 +1,4 @@
--- Each node of a fleet has its own rows.
--- A hold is started once and released once, so copies merge in any order.
--- Released holds stay: without the row, a node that was unreachable would bring the hold back.
+-- A hold is started once and released once. Released holds stay, as a record.
 
 -- name: list_holds
 SELECT id, event_types, reason, started_by, started_at, released_by, released_at
@@ -15,11 +13,9 @@ SELECT pg_advisory_xact_lock('webhook_sending_holds'::regclass::oid::integer, 1)
 INSERT INTO webhook_sending_holds (event_types, reason, started_by) VALUES (%(event_types)s, %(reason)s, %(actor)s)
 RETURNING id, event_types, reason, started_by, started_at
 
--- name: save_hold
-INSERT INTO webhook_sending_holds AS h (id, event_types, reason, started_by, started_at, released_by, released_at)
-VALUES (%(id)s, %(event_types)s, %(reason)s, %(started_by)s, %(started_at)s, %(released_by)s, %(released_at)s)
-    ON CONFLICT (id) DO UPDATE SET released_by = excluded.released_by, released_at = excluded.released_at
- WHERE excluded.released_at IS NOT NULL AND h.released_at IS NULL
+-- name: release_hold
+UPDATE webhook_sending_holds SET released_by = %(actor)s, released_at = fencepost_now()
+ WHERE id = %(id)s AND released_at IS NULL
 
 -- name: count_in_flight
 SELECT count(*) FROM webhook_deliveries d

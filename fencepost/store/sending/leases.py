@@ -33,7 +33,6 @@ from fencepost.store.queries import (
     load_named_statements,
     to_raw_cursor_args,
 )
-from fencepost.store.schema import head_revision
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
     is_transient_error,
@@ -233,7 +232,6 @@ def claim_due_deliveries(
         "late": _DELIVERY_OVERDUE_AFTER,
         "skips": _MAX_IDLE_SUBS_SKIPPED,
         "visits": visits,
-        "revision": head_revision(),
         "environment": environment,
         "turn": turn,
         **_cursor_parameters(cursor, is_tenantless_full=has_tenants and room.common_room == 0),
@@ -799,7 +797,6 @@ class SealedEndpoint(SendingOptions):
     oauth2_sealed: bytes | None = field(default=None, repr=False)
     certificate_sealed: bytes | None = field(default=None, repr=False)
     is_for_every_tenant: bool = False
-    needs_revision: str | None = None
 
 
 def read_sealed_payloads(

@@ -277,8 +277,6 @@ visitable AS MATERIALIZED (
        AND (%(listed_tenants)s::text[] IS NULL
             OR v.tenant = ANY (%(listed_tenants)s::text[])
             OR v.subscription_id = ANY (%(listed_subscriptions)s::uuid[]))
-       -- Skip those whose latest edit has not reached this node.
-       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])
 ),
 -- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room").
 -- An ordered subscription can start only its oldest unfinished delivery ("head").
@@ -548,9 +546,8 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
 -- name: can_send_for_subscription(has_test)
--- Whether this worker may send for a subscription:
--- it is active or has a test, and uses no option that needs a newer worker.
-(s.state = 'active' OR {has_test}) AND (s.needs_revision > %(revision)s) IS NOT TRUE
+-- Whether a subscription may be sent to: it is active or has a test.
+(s.state = 'active' OR {has_test})
 
 -- name: has_test_in_joined_row
 num_nonnulls(tests.ids, tests.due_at) > 0
@@ -902,7 +899,7 @@ SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e
 -- name: read_endpoints
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed,
        s.certificate_sealed, {option_columns},
-       s.keeps_bodies, s.config_version, s.needs_revision, s.state = 'paused' AS is_paused,
+       s.keeps_bodies, s.config_version, s.state = 'paused' AS is_paused,
        s.removed_at IS NOT NULL AS is_removed,
        {has_paused_tenant} AS is_tenant_paused,
        coalesce(s.tenant, '*') <> '*' AS has_tenant, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,

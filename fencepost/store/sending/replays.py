@@ -19,11 +19,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_one, fetch_value
 from fencepost.store.sending import bulk
 from fencepost.store.sending.backfills import redraft_backfill, run_backfill_batch
-from fencepost.store.sending.bulk import (
-    DRAFT_LIFETIME,
-    FAILED_SINCE_FILTER_KEY,
-    MISSED_SINCE_FILTER_KEY,
-)
+from fencepost.store.sending.bulk import FAILED_SINCE_FILTER_KEY, MISSED_SINCE_FILTER_KEY
 from fencepost.store.sending.bulk_batches import (
     ReplayPartCursor,
     run_batch_skipping_refused,
@@ -54,12 +50,12 @@ class ReplayPartsSummary:
     """Summary of a replay's parts, of which there is one per subscription.
 
     Attributes:
-        count: the number of parts. A part that spans several nodes counts as this node's fraction.
+        count: the number of parts.
         largest: the most eligible deliveries in any part.
         longest: the most deliveries left to requeue in any part, which determines the end time.
     """
 
-    count: float
+    count: int
     largest: int
     longest: int
 
@@ -74,7 +70,6 @@ def draft_replay(
     actor: str,
     failed_since: datetime | None = None,
     failed_states: tuple[State, ...] = (State.DLQ, State.RETRIED),
-    portion_of: UUID | None = None,
 ) -> Replay:
     """Draft a replay. ``rate`` is per second and subscription; None means full speed.
 
@@ -96,7 +91,6 @@ def draft_replay(
         actor=actor,
         reason=reason,
         failed_since=failed_since,
-        portion_of=portion_of,
         rate=bulk.validate_replay_rate(rate),
         is_newest_first=newest_first,
         with_discarded=bool(scope.discarded),
@@ -104,12 +98,7 @@ def draft_replay(
 
 
 def redraft_replay(
-    conn: Connection[Any],
-    replay_id: UUID,
-    *,
-    actor: str,
-    without_delivered: bool = False,
-    portion_of: UUID | None = None,
+    conn: Connection[Any], replay_id: UUID, *, actor: str, without_delivered: bool = False
 ) -> Replay:
     """Draft what a stopped or unstarted replay has not requeued yet, with the same settings.
 
@@ -122,9 +111,13 @@ def redraft_replay(
         ConflictError: the replay is running, paused or done.
     """
     original = bulk.get_bulk_action(conn, Replay, replay_id)
-    check_can_redraft(original)
+    if original.state not in ("DRAFT", "CANCELLED", "FAILED"):
+        raise ConflictError(
+            f"{bulk.action_kind_and_id(original)} is {original.state}; only a stopped replay can be"
+            " continued."
+        )
     if MISSED_SINCE_FILTER_KEY in original.filter:
-        return redraft_backfill(conn, original, actor=actor, portion_of=portion_of)
+        return redraft_backfill(conn, original, actor=actor)
     scope = bulk.delivery_filter_of(original)
     if without_delivered and State.DELIVERED in scope.state:
         states: tuple[State, ...] = tuple(
@@ -148,26 +141,14 @@ def redraft_replay(
         reason=original.reason,
         failed_since=bulk.read_time_in_stored_filter(original.filter, FAILED_SINCE_FILTER_KEY),
         original=None if needs_new_snapshot else original.id,
-        portion_of=portion_of,
         rate=original.rate_per_second,
         is_newest_first=original.is_newest_first,
         with_discarded=bool(scope.discarded),
     )
 
 
-def check_can_redraft(replay: Replay) -> None:
-    """Raise ConflictError unless a replay can be redrafted."""
-    if replay.state not in ("DRAFT", "CANCELLED", "FAILED"):
-        raise ConflictError(
-            f"{bulk.action_kind_and_id(replay)} is {replay.state}; only a stopped replay can be"
-            " continued."
-        )
-
-
 def is_redraft(action: BulkAction) -> bool:
     """Return whether a replay is a redraft, which copies its original's snapshot and created_at."""
-    if action.nodes:  # in a fleet, the id's time and created_at may come from different clocks
-        return action.expires_at - action.created_at > DRAFT_LIFETIME
     return action.created_at < uuid7_timestamp(action.id)
 
 
@@ -195,7 +176,6 @@ def start_replay(
     newest_first: bool | None = None,
     confirm: int | None = None,
     is_unlimited: bool = False,
-    whole: Replay | None = None,
 ) -> Replay:
     """Start a drafted replay, optionally with another order, another rate or no rate limit."""
     if (
@@ -210,7 +190,6 @@ def start_replay(
         actor=actor,
         reason=reason,
         confirm=confirm,
-        whole=whole,
         cleared=["rate_per_second"] if is_unlimited else [],
         rate_per_second=bulk.validate_replay_rate(rate),
         is_newest_first=newest_first,
@@ -263,19 +242,19 @@ def run_replay_batch(
     )
     if part is None:
         return replay
-    limit = limit or min(maximum, _replay_batch_size(replay, part))
+    limit = limit or min(maximum, _replay_batch_size(replay))
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return run_backfill_batch(conn, replay, part, limit)
     part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
     if conn.execute(_SQL.restart_replay_scan, part_params).rowcount:
         part = replace(part, last_at=None, last_id=None)
     scope = bulk.delivery_filter_of(replay)
-    period = replay.filter.get(FAILED_SINCE_FILTER_KEY, ())
-    conditions, params = bulk.filter_and_period_to_sql(scope, period)
+    since = bulk.read_time_in_stored_filter(replay.filter, FAILED_SINCE_FILTER_KEY)
+    conditions, params = bulk.filter_and_period_to_sql(scope, since)
     # If the replay is limited to deliveries that failed in a period, bound the scan by all its
     # conditions. It can then use the indexes of failed deliveries, instead of reading everything
     # that was delivered.
-    scan_conditions = conditions if period else filter_to_sql(_filter_for_index_scan(scope))[0]
+    scan_conditions = conditions if since else filter_to_sql(_filter_for_index_scan(scope))[0]
     guard = unchanged_since_draft_sql(Replay)
     select_sql = sql.SQL(_SQL.deliveries_to_replay_ctes).format(
         conditions=conditions,
@@ -301,11 +280,11 @@ def run_replay_batch(
     )
 
 
-def _replay_batch_size(replay: Replay, part: ReplayPartCursor) -> int:
+def _replay_batch_size(replay: Replay) -> int:
     """Return the size of a replay's batch: about a second's worth of deliveries at its rate."""
     if replay.rate_per_second is None:
         return MAX_REPLAY_BATCH_SIZE
-    return max(1, min(MAX_REPLAY_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
+    return max(1, min(MAX_REPLAY_BATCH_SIZE, int(replay.rate_per_second)))
 
 
 def _filter_for_index_scan(scope: DeliveryFilter) -> DeliveryFilter:

@@ -28,7 +28,7 @@ drafted AS (
     INSERT INTO webhook_replays
            (id, filter, is_newest_first, snapshot, reason, rate_per_second, matched, eligible, already_delivered,
             not_eligible, created_by, created_at, expires_at)
-    SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, %(is_newest_first)s,
+    SELECT fencepost_uuid7(t.now), %(filter)s, %(is_newest_first)s,
            coalesce(o.snapshot, pg_current_snapshot()),
            %(reason)s, %(rate)s, c.matched, c.eligible, c.already_delivered, c.not_eligible, %(actor)s,
            coalesce(o.created_at, t.now), t.now + %(life)s
@@ -59,14 +59,12 @@ SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NUL
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
  WHERE p.replay_id = %(id)s
- -- The part's size in the whole fleet, so all nodes sort alike.
- ORDER BY round(p.eligible / p.fraction) DESC, p.subscription_id
+ ORDER BY p.eligible DESC, p.subscription_id
  LIMIT %(limit)s
 
 -- name: summarize_replay_parts
-SELECT coalesce(sum(p.fraction), 0) AS count, coalesce(max(p.eligible / p.fraction), 0)::bigint AS largest,
-       coalesce(max((p.eligible - p.requeued) / p.fraction)
-                FILTER (WHERE p.next_batch_at IS NOT NULL), 0)::bigint AS longest
+SELECT count(*) AS count, coalesce(max(p.eligible), 0) AS largest,
+       coalesce(max(p.eligible - p.requeued) FILTER (WHERE p.next_batch_at IS NOT NULL), 0) AS longest
   FROM webhook_replay_parts p
  WHERE p.replay_id = %(id)s
 
@@ -105,7 +103,7 @@ SELECT true FROM webhook_events e
  ORDER BY e.id LIMIT 1
 
 -- name: read_next_due_replay_part
-SELECT p.subscription_id, p.last_at, p.last_id, p.fraction
+SELECT p.subscription_id, p.last_at, p.last_id
   FROM webhook_replay_parts p
  WHERE p.replay_id = %(replay_id)s AND p.next_batch_at <= fencepost_now()
  ORDER BY p.next_batch_at
@@ -181,7 +179,7 @@ part AS (
                                 WHEN r.rate_per_second IS NULL THEN t.now
                                 ELSE CASE WHEN p.next_batch_at > t.now - interval '1 second' THEN p.next_batch_at
                                           ELSE t.now END
-                                     + make_interval(secs => b.requeued / r.rate_per_second / p.fraction) END
+                                     + make_interval(secs => b.requeued / r.rate_per_second) END
       FROM done b
      CROSS JOIN t
      CROSS JOIN webhook_replays r

@@ -4,7 +4,6 @@ from collections import Counter
 from typing import Any, Final
 
 from psycopg import Connection
-from psycopg.rows import dict_row
 
 from fencepost.deliveries.unsent import (
     OutsideCount,
@@ -30,20 +29,20 @@ BATCH_SQL: Final = _SQL.run_unsent_discard_batch
 
 
 def read_counts(conn: Connection[Any], discard: BulkAction) -> UnsentCounts | None:
-    """Return this node's counts, or None for another kind of bulk action."""
+    """Return a discard's counts, or None for another kind of bulk action."""
     if not is_of_unsent(discard):
         return None
     return fetch_one(conn, UnsentCounts, _SQL.read_discard_counts, {"id": discard.id})
 
 
 def count_outside(conn: Connection[Any], scope: UnsentScope) -> OutsideCount:
-    """Count this node's waiting events of a scope's types that its period leaves out."""
+    """Count the waiting events of a scope's types that its period leaves out."""
     params = scope.sql_params | {"limit": _MAX_ROWS_READ}
     return fetch_all(conn, OutsideCount, _SQL.count_events_outside_period, params)[0]
 
 
 def preview_discard(conn: Connection[Any], keyring: Keyring, scope: UnsentScope) -> UnsentPreview:
-    """Read what a discard would take on this node, up to a limit."""
+    """Read what a discard would take, up to a limit."""
     params = scope.sql_params | {"limit": MAX_ROWS_COUNTED}
     rows = fetch_all(conn, SampledEvent, _SQL.list_events_to_discard, params)
     sample = pick_first_and_last(rows)
@@ -57,10 +56,3 @@ def preview_discard(conn: Connection[Any], keyring: Keyring, scope: UnsentScope)
         ],
         is_capped=len(rows) == MAX_ROWS_COUNTED,
     )
-
-
-def copy_finished_rules(source: Connection[Any], target: Connection[Any]) -> None:
-    """Give a node the rules that it lacks, since a source may yet relay their events to it."""
-    with source.cursor(row_factory=dict_row) as reader, target.cursor() as writer:
-        rules = reader.execute(_SQL.list_finished_rules).fetchall()
-        writer.executemany(_SQL.add_finished_rule, rules)

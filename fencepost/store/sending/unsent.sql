@@ -3,7 +3,7 @@
 -- The fan-out discards the deliveries that it creates later.
 
 -- name: matches_discard_rule
--- Each state is written as the predicate of its index. The hour allows for the clock of a tenant's former node.
+-- Each state is written as the predicate of its index. The hour allows for a clock that was set back.
 (d.worker_id IS NOT NULL OR {is_waiting}
  OR d.dead_at >= %(since)s - interval '1 hour' AND d.discarded_at IS NULL)
 AND d.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
@@ -30,7 +30,7 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 drafted AS (
     INSERT INTO webhook_discards (id, filter, snapshot, reason, matched, eligible, created_by, created_at, expires_at)
-    SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s,
+    SELECT fencepost_uuid7(t.now), %(filter)s, pg_current_snapshot(), %(reason)s,
            c.count, c.count, %(actor)s, t.now, t.now + %(life)s
       FROM (SELECT count(*) FROM webhook_deliveries d WHERE {matches_discard_rule}) c CROSS JOIN t
     RETURNING *
@@ -104,11 +104,3 @@ SELECT count(*) FILTER (WHERE e.created_at < %(since)s) AS earlier,
         WHERE e.id = w.event_id AND (e.created_at < %(since)s OR e.created_at >= %(until)s)
           AND fencepost_is_held(e.event_type, %(patterns)s) AND NOT e.is_discarded
        OFFSET 0) e
-
--- name: list_finished_rules
-SELECT id, patterns, since, until, started_by, reason FROM webhook_discard_rules WHERE state = 'DONE'
-
--- name: add_finished_rule
-INSERT INTO webhook_discard_rules (id, patterns, since, until, started_by, reason, state)
-VALUES (%(id)s, %(patterns)s, %(since)s, %(until)s, %(started_by)s, %(reason)s, 'DONE')
-    ON CONFLICT DO NOTHING

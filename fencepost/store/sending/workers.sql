@@ -56,11 +56,8 @@ RETURNING webhook_join_environment(w.environment);
 
 -- name: has_work_to_poll_for
 -- Whether workers must keep polling.
--- In a fleet (webhook_nodes has rows) they always must,
--- because edits arrive by replication, which sends no notification.
 SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL
          ORDER BY subscription_id, id LIMIT 1) IS NOT NULL
-    OR EXISTS (SELECT FROM webhook_nodes)
     OR EXISTS (SELECT FROM webhook_refused_rows)
     OR EXISTS (SELECT FROM webhook_replays WHERE state = 'RUNNING')
     OR EXISTS (SELECT FROM webhook_replay_outcomes)

@@ -1,12 +1,15 @@
-"""A short soak; ``make soak`` is the long one."""
+"""Short soaks; ``make soak`` and ``make soak-relay`` are the long ones."""
 
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from system.soak.single import Account, main, soak
+from support.random_faults import CRASH, FREEZE, KILL, SWITCHOVER
+from system.soak import relay
+from system.soak.single import Account, main, run_in_folder, soak
 
 SEED = int(os.environ.get("TEST_SEED", "11"))
 
@@ -19,6 +22,26 @@ def test_nothing_is_lost_under_random_faults(tmp_path: Path) -> None:
         told["deliveries that reached DELIVERED"] == told["events acknowledged to their producer"]
     )
     assert told["requests that a receiver saw again"] > 0
+
+
+def test_each_row_of_two_sources_is_one_event_while_all_servers_crash():
+    account = run_in_folder(partial(relay.soak, 3_000, SEED))
+    assert account.faults == ()
+    rows = dict(account.rows)
+    assert rows["effects at the receiver"] + rows["rows refused and kept"] >= 3_000
+    assert all(rows[name] for name in (CRASH, FREEZE, KILL, "rows rolled back"))
+    assert rows[SWITCHOVER] >= 2
+
+
+def test_soak_check_detects_events_out_of_order():
+    def early(*answers):
+        requests = [("-", event, "1", "1", status, "/t") for event, status in answers]
+        events = {(1, "t"): "first", (3, "t"): "second"}
+        return relay.count_early_requests([relay.Endpoint("t", is_ordered=True)], events, requests)
+
+    first, second = ("first", "204"), ("second", "204")
+    assert early(first, second, first) == 0
+    assert early(("first", "0"), second, first) == 1
 
 
 @pytest.mark.parametrize("ending", ["passes", "finds a fault", "breaks off"])

@@ -9,39 +9,50 @@ that were committed are then compared with the events, and with what the receive
 import itertools
 import random
 import signal
+import subprocess
 import sys
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
+from typing import NamedTuple
 
 import psycopg
-from system.soak.fleet import (
-    CONFIGURATION,
-    MIN_SECONDS,
-    PATIENCE,
-    Operator,
-    Run,
-    judge_arrivals,
-    read_nodes,
-)
 
 from fencepost.encryption.keyring import Keyring
-from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER, RandomFaults
+from fencepost.health.alerts import AlertKind
+from fencepost.store.schema import migrate
+from support.factories import subscribe
+from support.invariants import broken_on_the_wire
+from support.random_faults import (
+    ABSENCE,
+    CRASH,
+    CUT,
+    FREEZE,
+    KILL,
+    SWITCHOVER,
+    RandomFaults,
+    environ_of,
+)
 from support.relay import Application
-from support.servers import Servers, make_template
+from support.servers import new_server
 from support.switchover import ServerPair
+from support.waiting import eventually
 from system.soak.single import Account, flaky_receiver, main, wait_until_done
 
 KEEP_SECONDS = {"billing": 0, "shipping": 5}
 """The sources, and how long each keeps its relayed rows."""
 FIRST_FAULTS = {
-    "a": (KILL, CRASH, FREEZE),
-    "b": (CRASH,),
-    "c": (CRASH,),
+    "fencepost": (KILL, CRASH, FREEZE),
     "billing": (CRASH, SWITCHOVER, CUT),
     "shipping": (SWITCHOVER, CUT, ABSENCE),
+}
+CONFIGURATION = {
+    "fsync": "on",
+    "full_page_writes": "on",
+    "shared_buffers": "512MB",
+    "max_wal_size": "512MB",  # recovery replays up to this much
 }
 WRITERS = 3
 """Writers per source. Each has its own tenants, whose rows thus commit one after another."""
@@ -49,8 +60,17 @@ TENANTS = 240
 AHEAD = 10_000
 """How many rows the applications may be ahead of the receiver."""
 PAUSE = 15
-"""The most seconds between two faults of a server, or two moves."""
+"""The most seconds between two faults of a server."""
+MIN_SECONDS = 10
+"""Writing takes at least this long, so that it meets the first faults."""
+PATIENCE = 300
 INVALID_EVERY = 1000
+OWN_TYPES = [
+    *(kind.event_type for kind in AlertKind),
+    "fencepost.endpoint.failing",
+    "fencepost.endpoint.paused",
+]
+"""The alerts and notices that workers publish. Every other event must have a business row."""
 
 _INTERRUPTIONS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 _INVOICES = "CREATE TABLE invoices (number bigint PRIMARY KEY, tenant text, event_id uuid)"
@@ -62,6 +82,48 @@ WITH published AS (
 )
 INSERT INTO invoices SELECT %(number)s, %(tenant)s, event_id FROM published
 """
+
+
+class Endpoint(NamedTuple):
+    """A tenant's subscription."""
+
+    tenant: str
+    is_ordered: bool
+
+    @property
+    def path(self):
+        return f"/{self.tenant}"
+
+
+class Run:
+    """What the writers and the faults share."""
+
+    def __init__(self, server, environ):
+        self.server = server
+        self.environ = environ
+        self.numbers = itertools.count(1)
+        self.troubles = {}  # by server
+        self.is_over = threading.Event()
+
+    def connect(self):
+        return psycopg.connect(self.server.superuser_url(), autocommit=True)
+
+    def until(self, condition):
+        """Wait for a condition, unless a fault could not be undone, such as by a restart."""
+
+        def holds():
+            for random_faults in self.troubles.values():
+                random_faults.check()
+            return condition() or threading.Event().wait(0.1)
+
+        return eventually(holds, within=PATIENCE)
+
+    def command(self, *arguments):
+        argv = [sys.executable, "-P", "-m", "fencepost", *arguments]
+        return subprocess.run(
+            argv, env=self.environ, check=False, text=True,
+            timeout=10 * PATIENCE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
 
 
 class Arrivals:
@@ -99,8 +161,7 @@ class Writer:
                     due = began + MIN_SECONDS * (1 - left / count)
                     if self._run.is_over.wait(due - time.monotonic()):
                         return
-                    if left < count / 4:  # even a short run writes after a move and a switchover
-                        self._run.has_moved.wait(PATIENCE)
+                    if left < count / 4:  # even a short run writes after a switchover
                         self._run.until(self._has_switched.is_set)
                     self._run.until(has_room)
                     self._transaction(conn, min(left, self._rng.randint(1, 20)))
@@ -124,60 +185,52 @@ class Writer:
         return {"number": number, "tenant": self._rng.choice(self._tenants), "payload": payload}
 
 
-def soak(count, seed, folder, *, fleet=False, report=lambda _: None):
+def soak(count, seed, folder, *, report=lambda _: None):
     """Commit ``count`` business rows under faults, and account for them.
 
     The servers' data and all logs stay in ``folder``, which PostgreSQL's system user must reach.
     """
-    keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
+    keys, endpoint_keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     rng = random.Random(seed)
     with ExitStack() as stack:
-        template = make_template(folder / "servers" / "template")
-        keyrings = [Keyring.parse(each) for each in keys]
-        nodes = stack.enter_context(Servers(template, keyrings, keep_in=folder / "servers"))
-        for name in "abc" if fleet else "a":
-            nodes.start(name, **CONFIGURATION)
-        if fleet:
-            nodes.join("b", "c")
+        (folder / "servers").mkdir(mode=0o711)
+        ours = stack.enter_context(new_server(folder / "servers" / "fencepost", CONFIGURATION))
+        migrate(ours.url())
         url, receiver = stack.enter_context(flaky_receiver(folder, seed))
-        run = Run(nodes, url, *keys, folder)
-        homes = _add_tenants(run, min(TENANTS, max(12, count // 100)))
+        run = Run(ours, environ_of(ours.url(), keys, endpoint_keys, folder))
+        tenants = min(TENANTS, max(12, count // 100))
+        endpoints = [Endpoint(f"t{n}", is_ordered=n % 5 == 0) for n in range(tenants)]
+        _subscribe(run, endpoints, url, Keyring.parse(endpoint_keys))
         sources = {
             name: stack.enter_context(ServerPair(folder / "servers" / name, CONFIGURATION))
             for name in KEEP_SECONDS
         }
         for name, server in sources.items():
             _add_source(run, name, server)
-        for name, server in ({node.name: node.server for node in nodes} | sources).items():
+        for name, server in ({"fencepost": ours} | sources).items():
             run.troubles[name] = stack.enter_context(_troubles(run, name, server, folder, rng))
-        writers = _writers(run, sources, list(homes), rng)
-        operator = Operator(run, homes, None, rng)
+        writers = _writers(run, sources, [each.tenant for each in endpoints], rng)
         for random_faults in run.troubles.values():
             random_faults.begin()
         arrivals = Arrivals(stack.enter_context((folder / "requests").open("rb")))
-        _play(run, writers, operator if fleet else None, count, arrivals)
+        _play(run, writers, count, arrivals)
         report("all are committed")
         _crash_all(run)
         receiver.send(signal.SIGUSR1)
         _wait_until_done(run, sources)
         report("all are delivered")
-        return _account(run, sources, writers, operator, folder / "requests")
+        return _account(run, sources, writers, endpoints, folder / "requests")
 
 
-def _add_tenants(run, count):
-    """Add one endpoint for each tenant. One in five is ordered."""
-    names = itertools.cycle(run.servers.nodes)
-    homes = {f"t{n}": next(names) for n in range(count)}
-    for n, (tenant, node) in enumerate(homes.items()):
-        node_if_fleet = node if run.servers.joined else None
-        insert = "INSERT INTO webhook_tenants (id, node) VALUES (%s, %s)"
-        run.servers.a.rows(insert, tenant, node_if_fleet)
-        run.subscribe(run.servers.a.records.conn, tenant, ordered=n % 5 == 0)
-    if run.servers.joined:
-        run.servers.catch_up()
-    for node in run.servers:
-        node.close()  # its connection would not survive a crash
-    return homes
+def _subscribe(run, endpoints, url, keyring):
+    with run.connect() as conn:
+        for each in endpoints:
+            conn.execute("INSERT INTO webhook_tenants (id) VALUES (%s)", (each.tenant,))
+            subscribe(
+                conn, keyring, url + each.path, name=each.tenant, tenant=each.tenant,
+                event_types=["*"], event_type_patterns=["%"], max_attempts=50,
+                ordered=each.is_ordered,
+            )  # fmt: skip
 
 
 def _add_source(run, name, server):
@@ -192,7 +245,7 @@ def _add_source(run, name, server):
 def _troubles(run, name, server, folder, rng):
     (logs := folder / name).mkdir()
     seed = rng.getrandbits(32)
-    environ = run.environs.get(name)
+    environ = run.environ if server is run.server else None
     return RandomFaults(environ, server, logs, seed=seed, first=FIRST_FAULTS[name], pause=PAUSE)
 
 
@@ -205,21 +258,11 @@ def _writers(run, sources, tenants, rng):
     ]
 
 
-def _play(run, writers, operator, count, arrivals):
+def _play(run, writers, count, arrivals):
     def has_room():
         return sum(writer.committed for writer in writers) - arrivals.count() < AHEAD
 
-    def move_tenants():
-        pause = 1 if operator else None
-        while pause and not run.is_over.wait(pause):
-            operator.move()
-            run.has_moved.set()
-            pause = PAUSE
-
-    with ThreadPoolExecutor(len(writers) + 1) as threads:
-        moving = threads.submit(move_tenants)
-        moving.add_done_callback(lambda _: run.has_moved.set())
-        moving.add_done_callback(lambda moves: moves.exception() and run.is_over.set())
+    with ThreadPoolExecutor(len(writers)) as threads:
         shares = [len(range(n, count, len(writers))) for n in range(len(writers))]
         writing = [
             threads.submit(writer.write, share, has_room)
@@ -229,7 +272,7 @@ def _play(run, writers, operator, count, arrivals):
             wait(writing, return_when=FIRST_EXCEPTION)
         finally:
             run.is_over.set()
-        for each in (moving, *writing):
+        for each in writing:
             each.result()
 
 
@@ -245,8 +288,8 @@ def _wait_until_done(run, sources):
     for server in sources.values():
         with Application(server.superuser_url(), create=False) as app:
             run.until(lambda app=app: app.count() == 0)
-    for node in run.servers:
-        wait_until_done(node.records.conn)
+    with run.connect() as conn:
+        wait_until_done(conn)
 
 
 def _read_invoices(sources):
@@ -259,46 +302,75 @@ def _read_invoices(sources):
     return invoices
 
 
-def _account(run, sources, writers, operator, log):
+def count_early_requests(endpoints, events, requests):
+    """Count the requests to ordered endpoints that came before an earlier event was accepted."""
+    due, requests_to = defaultdict(list), defaultdict(list)
+    for (_, tenant), id_ in sorted(events.items()):
+        due[tenant].append(id_)
+    for _, event, _, _, status, path in requests:
+        requests_to[path].append((event, status))
+    early = 0
+    for endpoint in (each for each in endpoints if each.is_ordered):
+        ids = due[endpoint.tenant]
+        places, accepted, head = {id_: place for place, id_ in enumerate(ids)}, set(), 0
+        for event, status in requests_to[endpoint.path]:
+            early += places.get(event, 0) > head
+            if status == "204":
+                accepted.add(event)
+            while head < len(ids) and ids[head] in accepted:
+                head += 1
+    return early
+
+
+def _account(run, sources, writers, endpoints, log):
     requests = [tuple(map(sys.intern, line.split())) for line in log.read_text().splitlines()]
-    _, events, own, totals, wire = read_nodes(run, requests)
+    with run.connect() as conn:
+
+        def ids(rows, *params):
+            return {id_ for (id_,) in conn.execute(f"SELECT id::text FROM {rows}", params)}
+
+        own = ids(
+            "webhook_events WHERE event_type = ANY (%s) AND idempotency_key IS NULL", OWN_TYPES
+        )
+        events = ids("webhook_events") - own
+        refused = ids("webhook_source_refusals")
+        ((expired,),) = conn.execute(
+            "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'LEASE_EXPIRED'"
+        )
+        wire = broken_on_the_wire(conn, (request[:4] for request in requests))
     invoices = _read_invoices(sources)
     valid = {key: id_ for key, id_ in invoices.items() if key[0] % INVALID_EVERY}
     expected = set(valid.values())
     invalid = set(invoices.values()) - expected
-    refused = {id_ for (id_,) in run.servers.a.rows("SELECT id::text FROM webhook_source_refusals")}
     effects = {request[1] for request in requests if request[4] == "204"} - own
-    _, early, _ = judge_arrivals(run.endpoints.values(), valid, requests)
     verified = run.command("verify", "--all")
     rows = {
         "business rows with a valid event": len(valid),
-        "events": events.total(),
+        "events": len(events),
         "effects at the receiver": len(effects),
         "business rows with invalid JSON": len(invalid),
         "rows refused and kept": len(refused),
         "rows rolled back": sum(writer.rolled_back for writer in writers),
         "requests that the receiver saw again": len(requests) - len({r[0] for r in requests}),
-        "leases of deliveries that expired": totals["leases that expired"],
+        "leases of deliveries that expired": expired,
         **dict(sorted(sum((t.done for t in run.troubles.values()), Counter()).items())),
-        **operator.done,
     }
     must_be_none = {
-        "rows without an event": len(expected - events.keys()),
-        "events without a row": len(events.keys() - expected),
-        "events on two nodes": events.total() - len(events),
+        "rows without an event": len(expected - events),
+        "events without a row": len(events - expected),
         "rows without an effect": len(expected - effects),
         "effects without a row": len(effects - expected),
         "rows refused wrongly, or not kept": len(refused ^ invalid),
-        "requests out of order": early,
+        "requests out of order": count_early_requests(endpoints, valid, requests),
         "rules of the wire that do not hold": len(wire),
         "exit status of `fencepost verify --all`": verified.returncode,
     }
     faults = [name for name, count in must_be_none.items() if count]
-    faults += [f"{rule}: {at[:3]}" for rule, at in wire.items()] + operator.faults
+    faults += [f"{rule}: {at[:3]}" for rule, at in wire.items()]
     if verified.returncode:
         faults.append(verified.stdout)
     return Account(tuple((rows | must_be_none).items()), tuple(faults))
 
 
 if __name__ == "__main__":
-    sys.exit(main(soak, __doc__, fleet="relay into three nodes, whose tenants move"))
+    sys.exit(main(soak, __doc__))

@@ -273,24 +273,19 @@ def run_in_folder(run: Callable[[Path], Account]) -> Account:
     return account
 
 
-def main(
-    run: Callable[..., Account] = soak, description: str | None = __doc__, **flags: str
-) -> int:
-    """Run a soak test and print its account. ``flags`` are further arguments, with their help."""
+def main(run: Callable[..., Account] = soak, description: str | None = __doc__) -> int:
+    """Run a soak test and print its account."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--deliveries", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
-    for name, explanation in flags.items():
-        parser.add_argument(f"--{name}", action="store_true", help=explanation)
     options = parser.parse_args()
-    chosen = {name: getattr(options, name) for name in flags}
     print(f"seed {options.seed}", flush=True)
     began = time.monotonic()
 
     def report(what: str) -> None:
         print(f"{time.monotonic() - began:.0f} s: {what}", flush=True)
 
-    account = run_in_folder(partial(run, options.deliveries, options.seed, report=report, **chosen))
+    account = run_in_folder(partial(run, options.deliveries, options.seed, report=report))
     minutes = (time.monotonic() - began) / 60
     print(f"{options.deliveries:,} deliveries with seed {options.seed} in {minutes:.1f} minutes")
     for name, count in account.rows:

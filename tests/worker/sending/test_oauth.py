@@ -12,13 +12,15 @@ from authlib.oauth2.rfc6749 import ClientMixin, grants
 from flask import Flask, request
 from werkzeug.serving import make_server
 
+from fencepost.cli.session import Session
 from fencepost.deliveries import customer_wording, explanation
+from fencepost.operations import subscriptions
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.worker.sending import oauth
+from support.commands import Commands
 from support.factories import publish
 from support.ports import free_port
-from support.programs import PREVIOUS, Program, of_release
 from support.proxy import tinyproxy
 from support.receiver import Answer, Receiver
 from support.sending import Sending, demanding, pem
@@ -272,13 +274,16 @@ def test_a_tenants_token_server_is_guarded_as_its_endpoint_is(sending):
     assert (reason, server.forms) == ("url_forbidden", [])
 
 
-def test_worker_of_the_previous_release_can_use_new_oauth2_clients(
-    sending, environ, db_url, tmp_path
-):
-    with token_server() as server, Receiver() as receiver:
-        sending.subscribe(f"{receiver.url}/old", name="old", oauth2=server.client)
-        sending.subscribe(f"{receiver.url}/new", oauth2=server.client | {"resource": "urn:api"})
-        publish(sending.db, "invoice.paid")
-        with Program(of_release(PREVIOUS, environ(db_url)), tmp_path / "log", name="old"):
-            sending.rows("DELIVERED", 2)
-    assert sorted("resource" in form for form in server.forms) == [False, True]
+def test_parts_of_an_oauth2_client_can_be_cleared(records, settings, environ, db_url):
+    client = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
+    client |= {"scope": "write", "resource": "urn:a", "parameters": {"a": "b"}}
+    ctx = Session(records.conn, settings(db_url), "dashboard")
+    sub = subscriptions.edit_subscription(ctx, records.subscription().id, {"oauth2": client})
+    commands = Commands(environ, db_url)
+    clear = ("--clear=oauth2.resource", "--clear=oauth2-parameters")
+    left = commands.json("subscription", "edit", sub.id, *clear)["oauth2"]
+    assert (left["scope"], left.get("resource"), left.get("parameters")) == ("write", None, None)
+    plain = records.subscription("plain").id
+    assert commands.json("subscription", "edit", plain, *clear)["oauth2"] is None
+    both = commands.run("subscription", "edit", sub.id, *clear, "--oauth2-resource=a", status=2)
+    assert "oauth2.resource is both set and cleared" in both.stderr

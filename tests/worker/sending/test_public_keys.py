@@ -47,22 +47,11 @@ except lib.WebhookVerificationError:
 
 @pytest.fixture
 def authweave():
-    """Return a Python with authweave-webhooks, which needs 3.12. It is installed on first use."""
+    """Return a Python with authweave-webhooks, which is installed on first use."""
     home = Path(sys.prefix) / "authweave"
     python, done = home / "bin/python", home / "installed"
     if not done.exists():
-        create = [
-            "micromamba",
-            "create",
-            "-yq",
-            "-p",
-            home,
-            "-c",
-            "conda-forge",
-            "python=3.13",
-            "pip",
-        ]
-        subprocess.run(create, check=True)
+        subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
         subprocess.run([python, "-m", "pip", "install", "authweave-webhooks==8.0.2"], check=True)
         done.touch()
     return python

@@ -110,8 +110,7 @@ def test_failed_test_event_is_discarded_without_retry_pause_or_slowdown(make, st
     assert str(status) in details.explanation.state
 
 
-@pytest.mark.parametrize("allowed", [1, 5])
-def test_a_replayed_test_has_one_attempt_and_passes_a_pause(make, allowed):
+def test_a_replayed_test_has_one_attempt_and_passes_a_pause(make):
     endpoint = make(ordered=True)
     endpoint.test()
     endpoint.arrivals()
@@ -119,7 +118,6 @@ def test_a_replayed_test_has_one_attempt_and_passes_a_pause(make, allowed):
     stop(endpoint, pause_subscription)
     with endpoint.conn.transaction():
         assert replay_delivery(endpoint.conn, id_, actor="ann").max_attempts == 1
-    endpoint.conn.execute("UPDATE webhook_deliveries SET max_attempts = %s", (allowed,))  # as 0.5.0
     assert endpoint.arrivals() == [TEST]
     endpoint.answer(TEST, 500)
     pass_time(endpoint.conn, 3600)
@@ -211,13 +209,6 @@ def test_a_test_waits_for_its_tenants_pause(make):
     assert endpoint.arrivals() == []
     endpoint.edit_tenant("paused_reason = NULL, paused_at = NULL")
     assert endpoint.arrivals() == [TEST]
-
-
-def test_a_test_waits_for_a_newer_worker_without_making_its_subscription_late(make, tenant):
-    endpoint = make(tenant=tenant, needs_revision="9999")
-    endpoint.test()
-    assert endpoint.arrivals() == []
-    assert endpoint.conn.execute("SELECT id FROM webhook_queue_heads").fetchall() == []
 
 
 @pytest.mark.parametrize("limit", ["max_in_flight = 1", "rate_limit_per_second = 0.01"])

@@ -51,7 +51,6 @@ def send(keyring):
         {"max_in_flight": 5},
         {"rate_limit_per_second": 5},
         {"state": "paused", "paused_reason": "operator"},
-        {"needs_revision": "9999"},
     ],
 )
 def test_a_subscription_with_a_pause_limit_or_order_is_left_to_the_claim(conn, send, tenant, terms):

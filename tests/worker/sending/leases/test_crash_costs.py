@@ -1,8 +1,5 @@
 """A worker or database crash at any point costs only time and perhaps a duplicate request."""
 
-import os
-import subprocess
-import sys
 from contextlib import closing, suppress
 from datetime import timedelta
 from random import Random
@@ -23,16 +20,12 @@ from fencepost.store.statistics.endpoints import read_ranked_failure_causes
 from fencepost.worker import hooks
 from fencepost.worker.sending.in_flight import SUSPECT_CLAIM_INTERVAL_SECONDS
 from support.factories import (
-    fan_out,
     make_deliveries,
     make_subscription,
     pass_time,
-    publish,
     report_worker,
     subscribe,
 )
-from support.invariants import check
-from support.programs import PREVIOUS, of_release
 from support.simulation import LEASE, CrashError, Simulation
 from support.transitions import acting_as, attempt_claimed, claim, row_of, settle
 
@@ -301,13 +294,13 @@ class Crashes:
     def __init__(self, db):
         self.db, self.days = db, 0
 
-    def lose(self, reap=None, *, holder=None):
+    def lose(self, *, holder=None):
         self.days += 1
         held = claim(self.db, holder or f"w{self.days}")
         attempt_claimed(self.db, *held)
         pass_time(self.db, 86400 * self.days - 86000)
         with acting_as(self.db, "worker"):
-            assert (reap or reclaim_expired_leases)(self.db, worker_id="r")
+            assert reclaim_expired_leases(self.db, worker_id="r")
         pass_time(self.db, 86400 * self.days)
         return held
 
@@ -381,31 +374,3 @@ def test_a_group_of_suspects_halves_with_each_crash(db):
     for expiries, size in enumerate((64, 32, 16, 8, 4, 2, 1, 1), start=2):
         db.execute("UPDATE webhook_deliveries SET expiries = %s", (expiries,))
         assert len(claim(db)) == size
-
-
-@pytest.mark.slow
-def test_previous_and_current_release_can_reclaim_the_same_delivery(records, superuser_url):
-    db = records.conn
-    script = (
-        "import sys, psycopg\n"
-        "from fencepost.store.sending.leases import reclaim_expired_leases\n"
-        "with psycopg.connect(sys.argv[1], autocommit=True) as conn:\n"
-        "    conn.execute('SET ROLE fencepost_worker')\n"
-        "    print(len(reclaim_expired_leases(conn, worker_id=sys.argv[2])))"
-    )
-
-    def old(_, worker_id):
-        command = [sys.executable, "-P", "-c", script, superuser_url, worker_id]
-        return int(subprocess.check_output(command, env=of_release(PREVIOUS, os.environ)))
-
-    make_subscription(db, max_attempts=3)
-    publish(db, "a.b")
-    fan_out(db)
-    workers = Crashes(db)
-    for reap in (None, old, None, old, None, None):
-        workers.lose(reap)
-    (last,) = claim(db)
-    assert last.is_suspect
-    attempt_claimed(db, last)
-    assert settle(db, last.lease, Cause.SUCCEED) == (True, False)
-    check(db)

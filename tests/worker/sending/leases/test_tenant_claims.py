@@ -270,21 +270,14 @@ def test_claim_does_not_scan_a_burst_when_statistics_are_stale(own, whose, sleep
         assert rows < 1000
 
 
-@pytest.mark.parametrize("search", ["alert", "move"])
-def test_alert_and_move_queries_do_not_scan_a_tenants_backlog(own, search):
+def test_alert_query_does_not_scan_a_tenants_backlog(own):
     own.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
     deliver(own, make_deliveries(own, make_subscription(own), 70))
     own.execute("ANALYZE")
     force_index_scans(own)
     crowd(own, "'acme'", 500, is_analysed=False)
     change(own, "paused_reason = 'operator', paused_at = now()")
-    query, params = {
-        "alert": (load_named_statements("health/alerts.sql").check_tenant_paused, {"least": 0}),
-        "move": (
-            load_named_statements("fleet/moves.sql").list_pending_deliveries,
-            {"tenant": "acme", "after": INITIAL_CLAIM_CURSOR, "maximum": 1},
-        ),
-    }[search]
+    query, params = load_named_statements("health/alerts.sql").check_tenant_paused, {"least": 0}
     with own.transaction():
         before = rows_read(own, "webhook_deliveries")
         assert len(own.execute(query, params).fetchall()) == 1
