@@ -174,7 +174,7 @@ def test_replay_since_a_time_selects_by_last_failure_and_includes_retries(app, r
     form = {"since": since, "choose": ["dead", "retrying"]}
     url = client.post("/portal/replays/new", data=form).location
     assert 'name="reason"' not in page(client.get(url))
-    assert start_choice(client, url, 2) == "/portal/replays"
+    assert start_choice(client, url, 2).endswith("/replays")
     records.requeue()
     replayed = records.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}

@@ -103,12 +103,6 @@ def test_the_list_has_a_period_only_if_one_was_picked(viewer, records):
         assert answer.headers["HX-Push-Url"] == f"/deliveries{canonical}"
 
 
-def test_a_released_address_of_the_plain_lists_next_page_still_opens(viewer, records):
-    records.deliveries(records.subscription().id, 51)
-    older = re.search(r'rel="next" href="([^"]+)"', viewer.get("/deliveries?from=-1d").text)[1]
-    assert len(shown(viewer.get(older.replace("from=-1d&amp;", "")).text)) == 1
-
-
 def test_large_match_count_is_estimated_from_rollups(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:

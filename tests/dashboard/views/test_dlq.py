@@ -217,7 +217,8 @@ def test_draft_covers_only_the_selected_rows_unless_all_is_set(
         assert f'data-testid="{thing}-eligible">3<' in page
         assert "3 selected dead letters" in page
         everything = operator.get(post(operator, path, **fields, pick=picked, all="1").location)
-        assert f'data-testid="{thing}-eligible">5<' in everything.text
+        count = "count-dead" if thing == "replay" else "discard-eligible"
+        assert f'data-testid="{count}">5<' in everything.text
 
 
 @pytest.mark.bad_input(90)
@@ -314,7 +315,7 @@ def test_a_type_is_replayed_or_discarded_within_the_filter(operator, post, recor
     scope = html.unescape(re.findall(r'name="filter" value="([^"]*)"', page)[-1])
     post(operator, "/replays", all="1", filter=scope)
     post(operator, "/discards", all="1", filter=scope)
-    assert records.value("SELECT eligible FROM webhook_replays") == 2
+    assert records.value("SELECT sum(eligible) FROM webhook_replays") == 2
     assert records.value("SELECT eligible FROM webhook_discards") == 2
 
 

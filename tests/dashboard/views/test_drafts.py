@@ -102,7 +102,8 @@ def test_expired_draft_cannot_start_and_offers_a_recount(
     assert scope == {"all": "1", "filter": "state=dlq&discarded=0"}
     records.dead(records.subscription("later").id, 2)
     again = operator.get(post(operator, f"/{thing}s", **scope).location).text
-    assert f'<strong data-testid="{thing}-eligible">3</strong>' in again
+    count = "count-dead" if thing == "replay" else "discard-eligible"
+    assert f'data-testid="{count}">3<' in again
 
 
 @either

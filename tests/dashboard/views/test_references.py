@@ -186,7 +186,8 @@ def test_recount_of_an_expired_draft_keeps_its_reference_filter(operator, record
     records.conn.execute("UPDATE webhook_replays SET expires_at = created_at")
     (written,) = re.findall(r'name="filter" value="([^"]+)"', operator.get(url).text)
     post(operator, "/replays", all="1", filter=html.unescape(written))
-    assert records.value("SELECT array_agg(matched) FROM webhook_replays") == [2, 2]
+    of_dead = "SELECT array_agg(matched) FROM webhook_replays WHERE filter -> 'state' ? 'dlq'"
+    assert records.value(of_dead) == [2, 2]
 
 
 def test_migration_rebuilds_an_invalid_index(records, db_url, monkeypatch):

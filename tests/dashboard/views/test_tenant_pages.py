@@ -68,8 +68,8 @@ def test_tenant_tiles_match_their_lists_and_overview_names_affected_tenants(view
 @pytest.mark.usefixtures("customers")
 def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, records):
     scope = re.search(r'name="filter" value="([^"]*)', admin.get("/tenants/acme").text)[1]
-    assert post(admin, "/replays", all="1", filter=html.unescape(scope)).status_code == 303
-    assert records.value("SELECT eligible FROM webhook_replays") == 2
+    choice = post(admin, "/replays", all="1", filter=html.unescape(scope)).location
+    assert 'data-testid="count-dead">2<' in admin.get(choice).text
     post(admin, "/tenants/acme/pause", reason="unpaid")
     assert "5 due" in part(admin.get("/tenants/acme").text, "paused")
     assert links(part(admin.get("/overview").text, "paused-tenants")) == ["/tenants/acme"]
