@@ -3,23 +3,27 @@
 
 FROM debian:13-slim AS base
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates python3 tini \
+    && apt-get install -y --no-install-recommends ca-certificates tini \
     && rm -rf /var/lib/apt/lists/*
 
 FROM base AS build
-RUN apt-get update && apt-get install -y --no-install-recommends python3-pip
-# server,kms adds AWS KMS.
-ARG EXTRAS=server
+# Debian's Python is too old, so micromamba installs conda-forge's.
+COPY --from=mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/micromamba
 WORKDIR /src
 COPY . .
+RUN sh scripts/install_python.sh
+# server,kms adds AWS KMS.
+ARG EXTRAS=server
 # As a variable, the constraints also pin the build backend.
-RUN python3 -m venv --without-pip /opt/fencepost \
+RUN /opt/python3.14/bin/python -m venv --without-pip /opt/fencepost \
     && PIP_CONSTRAINT=/src/constraints.txt \
-    python3 -m pip --python /opt/fencepost/bin/python install --no-cache-dir ".[$EXTRAS]"
+    python3.14 -m pip --python /opt/fencepost/bin/python install --no-cache-dir ".[$EXTRAS]" \
+    && python3.14 -m pip uninstall -y pip
 
 FROM base
 LABEL org.opencontainers.image.title=Fencepost org.opencontainers.image.licenses=Apache-2.0
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin fencepost
+COPY --from=build /opt/python3.14 /opt/python3.14
 COPY --from=build /opt/fencepost /opt/fencepost
 ENV PATH=/opt/fencepost/bin:$PATH \
     FENCEPOST_BIND=0.0.0.0:8080 \

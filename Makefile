@@ -52,13 +52,13 @@ CORE := $(addprefix tests/,access bench catalogue deliveries encryption expressi
 # Those of the commands and the dashboard, except two that need the extra `dev`.
 INTERFACES := tests/cli tests/dashboard --ignore=tests/dashboard/api/test_openapi.py --ignore=tests/dashboard/test_grafana.py
 # The tests that depend on the version of PostgreSQL.
-SERVER_TESTS := $(addprefix tests/fleet/test_,embargoes.py membership.py removal.py) $(CORE) --ignore=tests/worker/transport
+SERVER_TESTS := $(CORE) --ignore=tests/worker/transport
 # Which tests are repeated on other versions.
 REPEATED := -m '(versions or not slow) and not release'
 
 # The stages of CI and of a release. Targets in the same quotes run two at a time.
 # Those that mostly wait for downloads or leases run beside the slow tests; those that measure time run alone.
-BESIDE_SLOW := test-deploy test-languages test-encrypted test-slow.requests
+BESIDE_SLOW := test-deploy test-languages test-encrypted test-slow.requests test-newest-quick
 CI_STAGES := 'lint workflows fuzz pins' 'test test-slow.hosts' 'test-slow.main $(BESIDE_SLOW)' \
     'test-slow.browser test-browsers' test-slow.alone test-wire
 RELEASE_STAGES := dist test-installs test-bare test-guest test-without-roles test-benchmarks test-growth test-pg15 test-lowest test-newest fuzz-long chaos mutants
@@ -76,8 +76,8 @@ NEEDS.languages := default-jdk-headless libpostgresql-jdbc-java maven php-cli ph
 NEEDS.conda := micromamba
 NEEDS.deploy := iproute2 micromamba mmdebstrap
 NEEDS.installs := curl git
-NEEDS.bare := git mmdebstrap
-NEEDS.systemd := e2fsprogs mmdebstrap qemu-system-x86
+NEEDS.bare := git micromamba mmdebstrap
+NEEDS.systemd := e2fsprogs micromamba mmdebstrap qemu-system-x86
 NEEDS.all := $(sort chromium-headless-shell mmdebstrap $(filter-out micromamba,$(NEEDS.slow)) $(NEEDS.wire) $(NEEDS.browsers) $(NEEDS.pg15) $(NEEDS.languages))
 
 # Larger heaps on huge pages halve the page faults of Python and PostgreSQL.
@@ -134,10 +134,10 @@ test-all: ## all that CI runs, with a list of the failures at the end; needs roo
 release-check: ## what a release needs besides CI: other versions, other ways to install, chaos and mutants
 	@bash scripts/stages.sh $(RELEASE_STAGES)
 
-install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) toolchains ## install what CI needs, ahead of time
+install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) $(VENV)/newest/bin/pytest toolchains ## install what CI needs, ahead of time
 	@sh scripts/browsers.sh $(VENV)
 
-test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root and micromamba
+test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, PgBouncer, every page in Chromium; needs root and micromamba
 # Some slow tests wait for leases and timeouts, so more run at once than there are cores.
 test-slow.main: needs.slow setup $(NODE_PACKAGES) toolchains
 	$(PYTEST) -n 4 $(BY_FILE) --durations 25 -m 'not $(QUICK) and not release' $(NOT_APART)
@@ -167,7 +167,7 @@ fuzz: $(ATHERIS) ## fuzz the HTTP response parser; FUZZ_SECONDS=15; needs Linux 
 fuzz-long: ## the same for five minutes
 	@$(MAKE) fuzz FUZZ_SECONDS=300
 
-# In no extra, because it has wheels for few systems, and only for Python 3.12 to 3.14.
+# In no extra, because it has wheels for few systems, and none for Python 3.15.
 $(ATHERIS): | setup
 	$(BIN)/python -m pip install --quiet --only-binary :all: atheris==$(ATHERIS_VERSION)
 	@touch $@
@@ -185,7 +185,7 @@ test-installs: needs.installs setup ## the tutorial and the README, installed wi
 test-growth: setup ## sixty simulated days, in which no table or index may outgrow what it keeps
 	$(PYTEST) -m release tests/history/test_growth.py
 
-test-bare: needs.bare setup ## `make demo` and `make test` of the last commit, as a plain user of a bare Debian 12; needs root
+test-bare: needs.bare setup ## `make demo` and `make test` of the last commit, as a plain user of a bare Debian 12; needs root and micromamba
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(BARE)
 
 test-guest: needs.pg15 setup ## dumps, restores, replication and pg_upgrade beside a busy application; CI runs a part
@@ -208,15 +208,21 @@ test-lowest: needs.conda $(VENV)/lowest/bin/pytest ## a part of the tests with t
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
-	@micromamba create -y -q -p $(VENV)/oldest -c conda-forge python=3.11
+	@micromamba create -y -q -p $(VENV)/oldest -c conda-forge python=3.14
 	@PYTHON=$(VENV)/oldest/bin/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
+	@touch $@
 
 test-newest: needs.conda $(VENV)/newest/bin/pytest ## a part of the tests on the newest Python; needs micromamba
 	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) $(INTERFACES)
 
+test-newest-quick: needs.conda $(VENV)/newest/bin/pytest ## the unit tests and those of publishing on the newest Python, which CI runs; needs micromamba
+	$(VENV)/newest/bin/python -m pytest -n 2 $(BY_FILE) -m 'unit and $(QUICK)' $(CORE) --ignore=tests/publishing
+	$(VENV)/newest/bin/python -m pytest -n 2 $(BY_FILE) -m '$(QUICK)' tests/publishing
+
 $(VENV)/newest/bin/pytest: pyproject.toml constraints.txt | setup
-	@micromamba create -y -q -p $(VENV)/python -c conda-forge 'python<3.16'
+	@micromamba create -y -q -p $(VENV)/python -c conda-forge python=3.15
 	@PYTHON=$(VENV)/python/bin/python sh scripts/setup.sh $(VENV)/newest server,embedded,kms,test
+	@touch $@
 
 test-servers: needs.conda setup ## the tests on PostgreSQL on versions 16 and 17, with a newer PgBouncer; needs micromamba and Debian
 	@sh scripts/servers.sh $(VENV)/servers
@@ -237,7 +243,7 @@ test-deploy: needs.deploy setup $(TOOLS)/actionlint ## the image, Compose, Kuber
 $(TOOLS)/actionlint: | setup
 	@micromamba create -y -q -p $(abspath $(VENV))/tools -c conda-forge actionlint docker-compose kustomize prometheus shellcheck
 
-test-systemd: needs.systemd setup ## the manual's installation, on a Debian in QEMU; needs root and Debian on x86-64
+test-systemd: needs.systemd setup ## the manual's installation, on a Debian in QEMU; needs root, micromamba and Debian on x86-64
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(SYSTEMD)
 
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
@@ -267,11 +273,8 @@ browser: needs.browser setup ## the dashboard in Chromium, with axe-core on ever
 soak: setup ## a million deliveries under random faults; DELIVERIES=20000 for fewer
 	$(RUN) system.soak.single $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
-soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash while tenants move
-	$(RUN) system.soak.fleet $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
-
-soak-relay: setup ## the same from two applications' outbox tables; FLEET=1 for three nodes
-	$(RUN) system.soak.relay $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED)) $(if $(FLEET),--fleet)
+soak-relay: setup ## the same from two applications' outbox tables
+	$(RUN) system.soak.relay $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
 screenshots: needs.browser setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/
 	$(PYTEST) tests/system/browser/gallery.py

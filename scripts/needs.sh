@@ -37,7 +37,7 @@ has_package() {
 
 check_python() {
     if ! python=$(sh "$scripts/python.sh"); then
-        advise "Python 3.11 to 3.14 (uv python install 3.14, or make PYTHON=/path/to/python)"
+        advise "Python 3.14 (sudo sh scripts/install_python.sh, or make PYTHON=/path/to/python)"
     elif ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
         # Debian ships this part of Python separately.
         packages="$packages python$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')-venv"

@@ -5,9 +5,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from itertools import product
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -20,16 +18,13 @@ CONSTRAINTS: Final = ROOT / "constraints.txt"
 LINUX: Final = "x86_64-manylinux_2_28"
 INTEL_MAC: Final = "x86_64-apple-darwin"
 SYSTEMS: Final = (LINUX, "aarch64-manylinux_2_28", INTEL_MAC, "aarch64-apple-darwin")
-# The first release of each, because a package may require a later patch.
-PYTHONS: Final = ("3.11.0", "3.12.0", "3.13.0", "3.14.0")
+# The first release of each Python, because a package may require a later patch.
 # The CEL library has no other wheel for 3.15.
-TARGETS: Final = (*product(SYSTEMS, PYTHONS), (LINUX, "3.15.0"))
+TARGETS: Final = (*((system, "3.14.0") for system in SYSTEMS), (LINUX, "3.15.0"))
 
-# These get pins of their own, so that they hold no other target back.
+# Intel Macs get pins of their own, so that they hold no other system back.
 _ON_INTEL_MAC: Final = "sys_platform == 'darwin' and platform_machine == 'x86_64'"
 _ELSEWHERE: Final = "sys_platform != 'darwin' or platform_machine != 'x86_64'"
-_ON_OLDEST_PYTHON: Final = "python_version < '3.12'"
-_ON_LATER_PYTHON: Final = "python_version >= '3.12'"
 
 
 class UnresolvableError(Exception):
@@ -77,36 +72,17 @@ def common_versions(targets: Iterable[tuple[str, str]], preferred: str) -> dict[
     return lowest
 
 
-def markers_of(system: str, python: str) -> tuple[str, str]:
-    """Return the markers of the target's group: one for the system and one for Python."""
-    return (
-        _ON_INTEL_MAC if system == INTEL_MAC else _ELSEWHERE,
-        _ON_OLDEST_PYTHON if python == PYTHONS[0] else _ON_LATER_PYTHON,
-    )
-
-
-def pins_of(name: str, versions: Mapping[tuple[str, ...], str]) -> list[str]:
-    """Return a package's lines, with the fewest markers that tell its versions apart."""
-    pins: dict[tuple[str, ...], str] = {}
-    for part in (slice(0), slice(1), slice(1, 2), slice(2)):
-        pins = {group[part]: version for group, version in versions.items()}
-        if all(pins[group[part]] == version for group, version in versions.items()):
-            break
-    lines = []
-    for markers, version in pins.items():
-        condition = " and ".join(f"({each})" for each in markers)
-        lines.append(f"{name}=={version} ; {condition}" if condition else f"{name}=={version}")
-    return lines
-
-
 def write(preferred: str) -> None:
-    """Pin everything, for each group of targets."""
-    versions: dict[str, dict[tuple[str, ...], str]] = defaultdict(dict)
-    for markers in sorted({markers_of(*each) for each in TARGETS}):
-        group = (each for each in TARGETS if markers_of(*each) == markers)
-        for name, version in common_versions(group, preferred).items():
-            versions[name][markers] = version
-    lines = (line for name in sorted(versions) for line in pins_of(name, versions[name]))
+    """Pin everything. A package has two lines if Intel Macs need another version."""
+    on_intel_mac = common_versions((each for each in TARGETS if each[0] == INTEL_MAC), preferred)
+    elsewhere = common_versions((each for each in TARGETS if each[0] != INTEL_MAC), preferred)
+    lines = []
+    for name, version in sorted((on_intel_mac | elsewhere).items()):
+        if on_intel_mac.get(name, version) == version:
+            lines.append(f"{name}=={version}")
+        else:
+            lines.append(f"{name}=={version} ; ({_ELSEWHERE})")
+            lines.append(f"{name}=={on_intel_mac[name]} ; ({_ON_INTEL_MAC})")
     CONSTRAINTS.write_text("".join(f"{line}\n" for line in lines))
 
 

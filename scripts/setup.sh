@@ -5,7 +5,7 @@ set -eu
 cd "$(dirname "$0")/.."
 venv=$1 extras=${2:-} versions=${3:-constraints.txt}
 
-if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
+if ! { PYTHON=$venv/bin/python sh scripts/python.sh && "$venv/bin/python" -m pip --version; } >/dev/null 2>&1; then
     sh scripts/needs.sh python
     python=$(sh scripts/python.sh)
     echo "Creating $venv with $("$python" --version)"

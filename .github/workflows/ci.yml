@@ -33,13 +33,14 @@ jobs:
           - test-browsers
           - test-languages
           - test-deploy
+          - test-newest-quick
     env:
       LC_ALL: C.UTF-8
     steps:
       - name: Install what the checkout and make need
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git make procps python3-venv
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git make procps
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v5
         with:
@@ -54,10 +55,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - name: Install the Python of .python-version
-        run: |
-          micromamba create -y -q -p "$PWD/.python" -c conda-forge "python=$(cat .python-version)"
-          echo "PYTHON=$PWD/.python/bin/python" >>"$GITHUB_ENV"
+      - run: sh scripts/install_python.sh
       - run: bash scripts/stages.sh ${{ matrix.targets }}
 
   macos:

@@ -31,9 +31,13 @@ jobs:
       - name: Install what the checkout and make need
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates chromium git libatomic1 make procps python3-venv
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates chromium git libatomic1 make procps
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
+      - run: sh scripts/install_python.sh
       - run: ${{ matrix.run }}

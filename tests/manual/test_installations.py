@@ -154,7 +154,7 @@ def own_database(url, keys=None):
 @pytest.fixture(scope="module")
 def site(serving, fresh_database):
     with fresh_database("template0") as url, serving("server", **own_database(url)) as site:
-        site.environ["FENCEPOST_TOKEN"] = site.command("token", "create", "app", "--role=admin")
+        site.environ["FENCEPOST_TOKEN"] = site.command("token", "add", "app", "--role=admin")
         yield site
 
 

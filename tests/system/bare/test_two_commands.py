@@ -12,13 +12,14 @@ import pytest
 import requests
 
 from support import ROOT
-from support.containers import PATH, Image, bootstrap, online, run_step
+from support.containers import PATH, Image, add_micromamba, bootstrap, online, run_step
 from support.ports import free_port
 from support.programs import Running
 from support.waiting import eventually
 
 HOME = "/home/newcomer"
 CLONE = f"{HOME}/fencepost"
+README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
 def install(debian: Image, packages: str) -> None:
@@ -28,12 +29,11 @@ def install(debian: Image, packages: str) -> None:
 
 def named_in_readme(command: str) -> str:
     """Return the packages in the command's row of the README's table."""
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    return re.search(rf"\| `{command}` \|.*`sudo apt install ([^`]+)`", readme)[1]
+    return re.search(rf"\| `{command}` \|.*`sudo apt install ([^`]+)`", README)[1]
 
 
 def prepare(root: Path) -> Image:
-    """Create a Debian with Python, make, a user and a clone of the last commit."""
+    """Create a Debian with its own Python, make, a user and a clone of the last commit."""
     debian = bootstrap("bookworm", root)
     install(debian, "make python3")
     debian.output("useradd", "--create-home", "--uid", "1000", "newcomer")
@@ -60,25 +60,54 @@ def untouched(tmp_path_factory):
     return prepare(tmp_path_factory.mktemp("bare") / "root")
 
 
+@pytest.fixture(scope="module")
+def with_python(untouched, tmp_path_factory):
+    """The same Debian, with all that the README names for ``make demo``."""
+    debian = untouched.copy(tmp_path_factory.mktemp("python") / "root")
+    install(debian, named_in_readme("make demo"))
+    add_micromamba(debian)
+    command = re.search(r"## Python .*?^\$ sudo (.*?)$", README, re.DOTALL | re.MULTILINE)[1]
+    # Others can use this Python even if root's files are private by default.
+    run_step(debian, f"cd {CLONE} && umask 077 && {command}", {"HOME": "/root"})
+    return debian
+
+
 @pytest.fixture
-def debian(untouched, tmp_path):
-    return untouched.copy(tmp_path / "root")
+def debian(with_python, tmp_path):
+    return with_python.copy(tmp_path / "root")
 
 
-@pytest.mark.parametrize(
-    ("target", "packages"),
-    [("demo", "python3.11-venv"), ("test", "python3.11-venv chromium libatomic1")],
-)
-def test_make_first_names_missing_packages_in_one_line(untouched, target, packages):
-    done = as_newcomer(untouched).run("make", target)
+def refusal_of_make(debian: Image, target: str) -> str:
+    done = as_newcomer(debian).run("make", target)
     assert done.returncode != 0
+    assert not debian.at(f"{CLONE}/.venv").exists()
     ours, _of_make = (done.stdout + done.stderr).splitlines()
-    assert ours == f"Missing: packages (sudo apt install {packages})"
-    assert not untouched.at(f"{CLONE}/.venv").exists()
+    return ours
+
+
+def test_make_demo_first_says_how_to_get_python(untouched):
+    assert refusal_of_make(untouched, "demo") == (
+        "Missing: Python 3.14 (sudo sh scripts/install_python.sh, or make PYTHON=/path/to/python)"
+    )
+
+
+def test_make_test_first_names_missing_packages_in_one_line(with_python):
+    expected = "Missing: packages (sudo apt install chromium libatomic1)"
+    assert refusal_of_make(with_python, "test") == expected
+
+
+def test_installing_python_again_keeps_environments_and_the_systems_authorities(debian):
+    authorities = sorted(debian.at("/etc/ssl/certs").iterdir())
+    debian.output("python3.14", "-m", "venv", "/opt/fencepost")
+    run_step(debian, f"sh {CLONE}/scripts/install_python.sh", {"HOME": "/root"})
+    assert sorted(debian.at("/etc/ssl/certs").iterdir()) == authorities
+    ask = "import ssl; print(*ssl.get_default_verify_paths()[:2])"
+    paths = as_newcomer(debian).output("/opt/fencepost/bin/python", "-c", ask).split()
+    found = debian.output("realpath", *paths).split()
+    assert found == ["/etc/ssl/certs/ca-certificates.crt", "/etc/ssl/certs"]
 
 
 def test_make_demo_runs_until_it_is_interrupted(debian, tmp_path):
-    install(debian, named_in_readme("make demo"))
     address = f"127.0.0.1:{free_port()}"
     with make(as_newcomer(debian, FENCEPOST_BIND=address), "demo", tmp_path / "log") as demo:
         eventually(lambda: "Ctrl-C" in demo.log.read_text() or not demo.is_running, within=900)
@@ -92,7 +121,6 @@ def test_make_demo_runs_until_it_is_interrupted(debian, tmp_path):
 
 
 def test_make_test_passes(debian, tmp_path):
-    install(debian, named_in_readme("make demo"))
     install(debian, named_in_readme("make test"))
     with make(as_newcomer(debian), "--keep-going test", tmp_path / "log") as tests:
         assert tests.wait(3600) == 0

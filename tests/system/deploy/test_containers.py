@@ -62,11 +62,11 @@ def images(tmp_path_factory):
     assert os.geteuid() == 0, "a Debian root needs root: run `make test-deploy`"
     folder = tmp_path_factory.mktemp("images")
     stages = build(ROOT, folder)
-    # PostgreSQL goes into the build stage, which is no longer needed and has apt's lists.
+    # PostgreSQL goes into the build stage, which is not needed after the build.
     database = stages["build"]
     database.at("/etc/postgresql-common").mkdir()
     database.at("/etc/postgresql-common/createcluster.conf").write_text("create_main_cluster = off")
-    install = "apt-get install -y --no-install-recommends postgresql-17"
+    install = "apt-get update && apt-get install -y --no-install-recommends postgresql-17"
     run_step(database, install, {"DEBIAN_FRONTEND": "noninteractive"})
     env = {
         "PATH": f"/usr/lib/postgresql/17/bin:{database.env['PATH']}",
@@ -218,8 +218,16 @@ def test_the_image_has_ca_certificates_but_no_root_user_or_build_tools(images):
     assert image.output("id", "-un") == "fencepost\n"
     assert not succeeds(image, ["touch", "/opt/fencepost/bin/fencepost"])
     assert not succeeds(image, ["python3", "-m", "pip", "--version"])
+    assert not succeeds(image, ["/opt/python3.14/bin/python", "-m", "pip", "--version"])
     count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
     assert int(image.output("python3", "-c", count)) > 100
+
+
+def test_the_images_python_finds_the_systems_certificate_authorities(images):
+    ask = "import ssl; print(*ssl.get_default_verify_paths()[:2])"
+    paths = images["fencepost"].output("python3", "-c", ask).split()
+    found = images["fencepost"].output("realpath", *paths).split()
+    assert found == ["/etc/ssl/certs/ca-certificates.crt", "/etc/ssl/certs"]
 
 
 def test_the_image_has_only_pinned_versions(images):

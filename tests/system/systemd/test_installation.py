@@ -37,7 +37,7 @@ def psql(statements):
 
 def on_a_terminal(command, *answers):
     """Type each answer once its prompt has appeared."""
-    return f"python3 tests/system/systemd/typist.py {shlex.join([command, *answers])}"
+    return f"python3.14 tests/system/systemd/typist.py {shlex.join([command, *answers])}"
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def machine(tmp_path_factory):
         # What this network asks for: private addresses, its own CA, and nginx.
         machine.run(
             secret
-            + append("/etc/fencepost/environment", f"SSL_CERT_FILE={CA}\nREQUESTS_CA_BUNDLE={CA}")
+            + f"cp {CA} /usr/local/share/ca-certificates/network.crt && update-ca-certificates\n"
             + append(
                 "/etc/fencepost/fencepost.conf",
                 "export FENCEPOST_ALLOW_NETWORKS=10.0.0.4/32  # the receiver\n"
@@ -73,9 +73,7 @@ def machine(tmp_path_factory):
         machine.run(f"{CURL} {SITE}/readyz")
         machine.run(send)
         machine.run("fencepost subscription reveal-secret orders >/srv/secret")
-        machine.run(
-            "TOKEN=$(fencepost token create tests --role admin --json | grep -o 'fp_[^\"]*')"
-        )
+        machine.run("TOKEN=$(fencepost token add tests --role admin --json | grep -o 'fp_[^\"]*')")
         yield machine
 
 
