@@ -215,8 +215,9 @@ $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 test-newest: needs.conda $(VENV)/newest/bin/pytest ## a part of the tests on the newest Python; needs micromamba
 	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) $(INTERFACES)
 
+# It runs beside the slow tests, so it leaves out those of the transports, which measure time.
 test-newest-quick: needs.conda $(VENV)/newest/bin/pytest ## the unit tests and those of publishing on the newest Python, which CI runs; needs micromamba
-	$(VENV)/newest/bin/python -m pytest -n 2 $(BY_FILE) -m 'unit and $(QUICK)' $(CORE) --ignore=tests/publishing
+	$(VENV)/newest/bin/python -m pytest -n 2 $(BY_FILE) -m 'unit and $(QUICK)' $(CORE) --ignore=tests/publishing --ignore=tests/worker/transport
 	$(VENV)/newest/bin/python -m pytest -n 2 $(BY_FILE) -m '$(QUICK)' tests/publishing
 
 $(VENV)/newest/bin/pytest: pyproject.toml constraints.txt | setup
