@@ -169,7 +169,7 @@ def reveal_payload(event_id: str) -> Response:
     return _render_event_page(event, status=409 if "refusal" in context else 200, **context)
 
 
-def _render_event_page(event: Event, **extra_context: Any) -> Response:  # noqa: ANN401
+def _render_event_page(event: Event, /, **extra_context: Any) -> Response:  # noqa: ANN401
     context = _read_event_context(event) | extra_context
     try:
         refs = events.read_decrypted_refs(

@@ -27,6 +27,7 @@ from fencepost.worker.jobs.health import SettleIncidentsStep, send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.sending.prepare import filtered_out_settlement
 from fencepost.worker.worker import Worker
+from support import ROOT
 from support.commands import Commands, findings
 from support.dashboard import Api, portal_client
 from support.factories import fan_out, pass_time
@@ -663,8 +664,10 @@ def test_incident_opened_by_0_5_0_inherits_events_missed_while_off(api, records,
     first = answer_410(records, off_on_410)
     publish(records, 20)
     api.post(f"/subscriptions/{off_on_410}/resume")
-    records.conn.execute("UPDATE webhook_incidents SET settled_at = closed_at")  # as upgraded
+    records.conn.execute("UPDATE webhook_incidents SET settled_at = closed_at")  # as 0.5.0 did
     second = answer_410(records, off_on_410)
+    migration = (ROOT / "migrations/sql/0135_old_rows.sql").read_text()
+    records.conn.execute(re.search(r"UPDATE webhook_incidents.*?;", migration, re.DOTALL)[0])
     review(records, 100)
     assert api.get(first)["stage"] == "settled"
     api.post(f"{second}/send-missing", json={"count": 22})
