@@ -5,6 +5,7 @@ import io
 import json
 import re
 from dataclasses import dataclass, field, replace
+from urllib.parse import parse_qs
 from uuid import uuid4
 
 import pytest
@@ -52,9 +53,8 @@ def of_subscription(verb, body=None, flags="", **more):
 
 def of_tenant(verb, body=None, flags="", **more):
     path, action = f"{TENANT}/{verb}", f"tenant.{verb.replace('-', '_')}"
-    case = Case(
-        action, f"POST {path}", body or {}, path, command=f"tenant {verb} {{tenant}} {flags}"
-    )
+    command = f"tenant {'edit' if verb == 'update' else verb} {{tenant}} {flags}"
+    case = Case(action, f"POST {path}", body or {}, path, command=command)
     return replace(case, **more)
 
 
@@ -235,14 +235,16 @@ ROWS = {
     "events": "webhook_events r WHERE r.tenant = %(tenant)s ORDER BY r.created_at",
     "deliveries": "webhook_deliveries r WHERE r.tenant = %(tenant)s ORDER BY r.created_at, r.seq",
     "trail": "webhook_delivery_attempts r WHERE r.delivery_id = %(dead)s ORDER BY r.seq",
-    "replays": "webhook_replays r WHERE r.created_at > %(began)s OR r.id = %(replay)s",
+    "replays": "webhook_replays r WHERE r.id = %(replay)s"
+    " OR r.created_at > %(began)s AND r.id::text <> ALL (%(unchosen)s)",
     "discards": "webhook_discards r WHERE r.created_at > %(began)s",
     "event types": "webhook_event_types r WHERE r.name LIKE '%%' || %(type)s ORDER BY r.name",
     "tokens": "webhook_api_tokens r WHERE r.name LIKE '%%' || %(tenant)s ORDER BY r.name",
     "users": "webhook_users r WHERE r.name LIKE '%%' || %(tenant)s ORDER BY r.name",
     "sources": "webhook_sources r WHERE r.name = %(tenant)s",
     "refused rows": "webhook_source_refusals r WHERE r.id = %(row)s",
-    "audit": "webhook_operator_actions r WHERE r.created_at > %(began)s ORDER BY r.id",
+    "audit": "webhook_operator_actions r WHERE r.created_at > %(began)s"
+    " AND coalesce(r.target, '') <> ALL (%(unchosen)s) ORDER BY r.id",
 }
 OF_THE_CALL = {"request_id", "address", "moved_in", "written_in", "snapshot", "position", "node"}
 """Columns that say where and in which transaction something was done."""
@@ -338,8 +340,9 @@ class Interfaces:
             form = {"file": (io.BytesIO(json.dumps(form).encode()), "types.json")}
         answer = client.post(root + filled(case.page, made), data=form)
         if case.page in {"/replays", "/discards"}:
-            start = answer.location.partition("?")[0].removesuffix("/confirm") + "/start"
-            answer = client.post(start, data=WHY | {"confirm": "1"})
+            path, _, query = answer.location.partition("?")
+            made["unchosen"] = parse_qs(query).get("with", [])  # the dialog also counts retries
+            answer = client.post(f"{path}/start", data=WHY | {"confirm": "1"})
         assert answer.status_code in ({409} if case.is_refused else {200, 201, 303}), case
 
     def portal(self, case, made):
@@ -370,6 +373,7 @@ def observe(interfaces, interface, case):
     if interface == "portal":
         made["customer"] = portal_client(interfaces.app, records, made["tenant"])
     made["began"] = str(records.value("SELECT fencepost_now()"))
+    made["unchosen"] = []
     printed = getattr(interfaces, interface)(case, made)
     with records.conn.transaction():  # as a worker would; the command does it by itself
         while discard := discards.lock_running_discard(records.conn):
