@@ -108,7 +108,7 @@ def test_every_page_and_region_loads_with_synthetic_history(
         user = identities.add_user(history, "dana", password_hash="-", role="admin", actor="test")
         session = logins.open_session(history, user.id)
         token = identities.create_token(history, "ci", role="admin", actor="test")[1]
-    samples = read_samples([history])
+    samples = read_samples(history)
     client = app.test_client()
     client.set_cookie("fencepost_session", session)
     request.addfinalizer(lambda: _close(app))

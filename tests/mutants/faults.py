@@ -34,7 +34,7 @@ FAULTS: Final = [
             "migrations/sql/0104_leftovers.sql",
             right,
             wrong,
-            ("tests/health/test_incident_upgrade.py",),
+            ("tests/migrations/test_old_incidents.py",),
         )
         for what, right, wrong in (
             ("a customer is told of an incident again", "n.since >= i.began_at", "false"),

@@ -282,7 +282,7 @@ class Simulation:
     def run_jobs(self, name: str) -> None:
         """Let the next worker run its due jobs: those of ``background`` or of ``upkeep``."""
         steps = self._next_worker(name).steps
-        for thread in ("upkeep", "alerts", "reports") if name == "upkeep" else (name,):
+        for thread in ("upkeep", "alerts") if name == "upkeep" else (name,):
             while steps[thread]() == 0:
                 pass
 
