@@ -95,18 +95,18 @@ REFUSED: Final = [
     ),
     Refused(
         "webhook_api_tokens_role_check",
-        "INSERT INTO webhook_api_tokens (id, name, secret_hash, role)"
+        "INSERT INTO webhook_api_tokens (id, name, credential_hash, role)"
         " VALUES (gen_random_uuid(), 'a', '', 'x')",
     ),
     Refused(
         "scopes_name_something",
-        "INSERT INTO webhook_api_tokens (id, name, secret_hash, role, scopes)"
+        "INSERT INTO webhook_api_tokens (id, name, credential_hash, role, scopes)"
         " VALUES (gen_random_uuid(), 'a', '', 'viewer', '{}')",
     ),
     *(
         Refused(
             constraint,
-            "INSERT INTO webhook_tenant_tokens (id, name, secret_hash, tenant, role, scopes)"
+            "INSERT INTO webhook_tenant_tokens (id, name, credential_hash, tenant, role, scopes)"
             f" VALUES (gen_random_uuid(), 'a', '', 'a', {values})",
         )
         for constraint, values in (
@@ -160,12 +160,12 @@ REFUSED: Final = [
     Refused("clear_or_sealed", "INSERT INTO webhook_references VALUES (gen_random_uuid())"),
     Refused(
         "token_is_unbound",
-        "INSERT INTO webhook_api_tokens (id, name, secret_hash, role, tenant)"
+        "INSERT INTO webhook_api_tokens (id, name, credential_hash, role, tenant)"
         " VALUES (gen_random_uuid(), 'n', '', 'admin', 'a')",
     ),
     Refused(
         "role_known",
-        "INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at)"
+        "INSERT INTO webhook_tenant_sessions (credential_hash, tenant, role, expires_at)"
         " VALUES ('', 'a', 'x', now())",
     ),
     Refused("each_cell_has_its_count", ROLLUP.format("1, '{1}', '{}'")),
@@ -186,12 +186,6 @@ REFUSED: Final = [
             f" VALUES ({id_}, {purpose}, 1, 'k', '')",
         )
         for column, id_, purpose in (("id", "'a b'", "'payloads'"), ("purpose", "'a'", "'x'"))
-    ),
-    Refused("node_name_is_plain", "INSERT INTO webhook_nodes (name, address) VALUES ('B', '')"),
-    Refused("resident_state_known", "INSERT INTO webhook_residents VALUES ('a', 'lost')"),
-    Refused(
-        "this_node_has_one_row",
-        "INSERT INTO webhook_this_node VALUES (false, 'a', gen_random_uuid())",
     ),
 ]  # fmt: skip
 

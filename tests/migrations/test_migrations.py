@@ -1,4 +1,4 @@
-"""Migrations stay compatible with earlier releases, limit their lock waits and run one by one."""
+"""Migrations limit their lock waits, run one by one, and leave running statements valid."""
 
 import re
 import threading
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, LiteralString
+from typing import Any
 
 import psycopg
 import pytest
@@ -16,7 +16,7 @@ from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
 from fencepost.store.publishing import compression
 from fencepost.store.schema import check_schema_compatible, current_revision, head_revision, migrate
-from support.programs import PREVIOUS, RELEASES, migrate_as, of_release, unpacked
+from support.programs import PREVIOUS
 
 pytestmark = pytest.mark.slow
 
@@ -24,57 +24,6 @@ Fresh = Callable[..., AbstractContextManager[str]]
 
 LATER = sorted(resource_path("migrations").glob("versions/*.py"))[1:]
 """Revisions that may run while the database is in use: all but the first."""
-DROPPED_OVERLOADS = (
-    "webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid)",
-    "webhook_expire_trail(interval)",
-)
-"""The first raised an error for every call. Only workers before 0.6.0 called the second."""
-USED: dict[str, LiteralString] = {
-    "columns": """
-        SELECT table_name, column_name, data_type FROM information_schema.columns
-         WHERE table_schema = 'public'""",
-    "calls of functions, with and without their optional arguments": f"""
-        SELECT p.proname, p.proargnames[:n]::text, (p.proargtypes::oid[])[:n - 1]::text,
-               pg_get_function_result(p.oid), p.proargnames[p.pronargs + 1:]::text
-          FROM pg_proc p, generate_series(p.pronargs - p.pronargdefaults, p.pronargs::int) AS n
-         WHERE p.pronamespace = 'public'::regnamespace
-           AND NOT EXISTS (SELECT FROM unnest(ARRAY{list(DROPPED_OVERLOADS)}) AS dropped
-                            WHERE to_regprocedure(dropped) = p.oid)
-           AND p.prorettype <> 'trigger'::regtype -- which no program can call""",
-    "rights": """
-        SELECT table_name, column_name, grantee, privilege_type
-          FROM information_schema.column_privileges
-         WHERE table_schema = 'public' AND grantee LIKE 'fencepost%'""",
-}
-"""Queries for the parts of the schema that a release's statements depend on."""
-
-DROPPED = {
-    (table, column)
-    for table in ("webhook_replays", "webhook_discards")
-    for column in ("scope", "true_state", "is_hidden")
-}
-"""Columns that neither a producer nor the release before uses."""
-DROPPED_OBJECTS = {
-    "fencepost_take_in_one",
-    "webhook_attach_partition",
-    "webhook_ensure_partitions",
-    "webhook_failing_subscriptions",
-    "webhook_fan_out_and_lease",
-    "webhook_news",
-    "webhook_recoveries",
-}
-"""Tables and functions that neither a producer nor the previous release uses."""
-
-DEMANDING: LiteralString = """
-    SELECT table_name, column_name FROM information_schema.columns
-     WHERE table_schema = 'public' AND is_nullable = 'NO' AND column_default IS NULL
-       AND is_identity = 'NO' AND is_generated = 'NEVER'
-"""
-"""Columns that an INSERT must name."""
-
-
-def _read(conn: Connection[Any], query: LiteralString) -> set[tuple[str, ...]]:
-    return set(conn.execute(query).fetchall())
 
 
 @contextmanager
@@ -83,48 +32,15 @@ def _connected(url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_migration_keeps_columns_functions_and_grants_of_supported_releases(
-    release: str, fresh_database: Fresh, environ: Any, tmp_path: Path
-) -> None:
-    with fresh_database("template0") as url:
-        migrate_as(of_release(release, environ(url)), tmp_path / "migrate.log")
-        with _connected(url) as conn:
-            before = {what: _read(conn, query) for what, query in USED.items()}
-            demanded = _read(conn, DEMANDING)
-            migrate(url)
-            for what, there in before.items():
-                assert there, what
-                gone = there - _read(conn, USED[what])
-                # Programs reach the trail's daily partitions only through their parent.
-                gone = {row for row in gone if not re.search(r"_attempts_\d{8}", row[0])}
-                gone = {row for row in gone if row[0] not in DROPPED_OBJECTS}
-                assert {row for row in gone if row[:2] not in DROPPED} == set(), what
-            tables = {table for table, *_ in before["columns"]}
-            assert {
-                column for column in _read(conn, DEMANDING) - demanded if column[0] in tables
-            } == set(), "new required columns would break that release's INSERTs"
-
-
-def test_no_function_changes_its_language(fresh_database, environ, tmp_path):
+def test_no_function_changes_its_language(restored):
     """A statement that is running would read the new body in the old language, and fail."""
     query = "SELECT oid::regprocedure::text, prolang FROM pg_proc"
-    with fresh_database("template0") as url, _connected(url) as conn:
-        migrate_as(of_release(PREVIOUS, environ(url)), tmp_path / "migrate.log")
+    with _connected(url := restored(PREVIOUS)) as conn:
         before = dict(conn.execute(query).fetchall())
         migrate(url)
         after = dict(conn.execute(query).fetchall())
     assert "fencepost_now()" in before
     assert [name for name in before.keys() & after.keys() if before[name] != after[name]] == []
-
-
-def test_previous_release_uses_no_dropped_column_table_or_function():
-    statements = "".join(path.read_text() for path in unpacked(PREVIOUS).glob("fencepost/**/*.sql"))
-    words = set(re.findall(r"\w+", re.sub(r"--.*|\{\w+\}", "", statements)))
-    for table, column in DROPPED:
-        assert table in words
-        assert column not in words
-    assert not words & DROPPED_OBJECTS
 
 
 @pytest.mark.parametrize("path", LATER, ids=lambda path: path.stem)
@@ -147,21 +63,17 @@ def test_concurrent_migrations_all_reach_the_head_revision(fresh_database: Fresh
         assert found == [head_revision()] * 3
 
 
-def test_migration_lock_timeout_explains_what_blocks_it(
-    fresh_database: Fresh, environ: Any, tmp_path: Path
-) -> None:
-    with fresh_database("template0") as url:
-        migrate_as(of_release(RELEASES[0], environ(url)), tmp_path / "migrate.log")
-        with _connected(url) as other:
-            other.execute("SELECT pg_advisory_lock(%s)", (0x66656E6365,))
-            with pytest.raises(SchemaError, match="Another `fencepost migrate` is running"):
-                migrate(url, patience=timedelta(milliseconds=50))
-            other.execute("SELECT pg_advisory_unlock_all()")
-            with other.transaction():
-                other.execute("SELECT FROM fencepost_schema_version")
-                with pytest.raises(SchemaError, match="pg_stat_activity"):
-                    migrate(url, patience=timedelta(0))
-        assert migrate(url) == head_revision()
+def test_migration_lock_timeout_explains_what_blocks_it(restored) -> None:
+    with _connected(url := restored("0.1.0")) as other:
+        other.execute("SELECT pg_advisory_lock(%s)", (0x66656E6365,))
+        with pytest.raises(SchemaError, match="Another `fencepost migrate` is running"):
+            migrate(url, patience=timedelta(milliseconds=50))
+        other.execute("SELECT pg_advisory_unlock_all()")
+        with other.transaction():
+            other.execute("SELECT FROM fencepost_schema_version")
+            with pytest.raises(SchemaError, match="pg_stat_activity"):
+                migrate(url, patience=timedelta(0))
+    assert migrate(url) == head_revision()
 
 
 def _pretend(conn: Connection[Any], found: str, serves_from: str = "0001") -> None:
@@ -194,5 +106,4 @@ def test_an_interrupted_installation_is_finished_as_a_new_one(fresh_database, mo
                 migrate(url)
         assert "0001" < current_revision(conn) < head_revision()
         migrate(url)
-        assert conn.execute("SELECT is_open FROM webhook_environment").fetchall() == [(False,)]
         assert compression.read_choice(conn) is True

@@ -36,7 +36,6 @@ WORKER = {
         "webhook_tenant_outbox",
         "webhook_unchecked_events",
         "webhook_workers",
-        "webhook_reports",
     },
     "INSERT": {
         "webhook_alerts",

@@ -1,16 +1,12 @@
-"""The SQL publish functions, with their fast paths, return and store the same as in 0.5.0."""
+"""The SQL publish functions return and store the same as in the previous release."""
 
 import json
-import pickle
-import subprocess
-import sys
 from itertools import combinations
 from uuid import UUID
 
 import psycopg
 import pytest
 
-from fencepost.producer import NewEvent
 from support.programs import PREVIOUS, migrate_as, of_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
@@ -85,11 +81,11 @@ def answer(conn, call, arguments):
         return diag.sqlstate, diag.message_primary, diag.message_hint, diag.constraint_name
 
 
-def test_sql_results_errors_and_stored_rows_match_release_0_5_0(
+def test_sql_results_errors_and_stored_rows_match_the_previous_release(
     fresh_database, db_url, environ, tmp_path
 ):
     with fresh_database("template0") as url:
-        migrate_as(of_release("0.5.0", environ(url)), tmp_path / "migrate.log")
+        migrate_as(of_release(PREVIOUS, environ(url)), tmp_path / "migrate.log")
         with psycopg.connect(url) as old, psycopg.connect(db_url) as new:
             for conn in (old, new):
                 conn.execute(
@@ -104,13 +100,3 @@ def test_sql_results_errors_and_stored_rows_match_release_0_5_0(
                 for change in CHANGES:
                     arguments = USUAL | change
                     assert answer(new, call, arguments) == answer(old, call, arguments), change
-
-
-def test_the_previous_release_loads_a_pickled_event(environ):
-    code = "import pickle, sys; print(pickle.load(sys.stdin.buffer).event_type)"
-    printed = subprocess.check_output(
-        [sys.executable, "-P", "-c", code],
-        input=pickle.dumps(NewEvent("a.b", b"{}")),
-        env=of_release(PREVIOUS, environ()),
-    )
-    assert printed == b"a.b\n"

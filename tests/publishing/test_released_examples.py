@@ -1,4 +1,4 @@
-"""The Python examples of earlier releases run unchanged on today's library and schema."""
+"""The previous release's Python examples publish into today's schema, with either library."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ from fencepost.worker.worker import Worker
 from support import ROOT
 from support.example_receivers import ExampleReceiver
 from support.factories import subscribe
-from support.programs import RELEASES, unpacked
+from support.programs import PREVIOUS, of_release, unpacked
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -23,9 +23,9 @@ assert app.test_client().post("/acme/invoices", data={"amount": 3}).status_code 
 """
 
 
-@pytest.fixture(params=[release for release in RELEASES if release >= "0.5"])
-def examples(request):
-    return unpacked(request.param) / "examples"
+@pytest.fixture
+def examples():
+    return unpacked(PREVIOUS) / "examples"
 
 
 @pytest.fixture
@@ -44,16 +44,22 @@ def second_database(request, fresh_database):
 
 
 @pytest.mark.parametrize(
-    ("framework", "second_database"),
-    [("django", False), ("django", True), ("flask", False), ("flask", True), ("fastapi", False)],
+    ("framework", "second_database", "library"),
+    [
+        *((name, False, "today") for name in ("django", "flask", "fastapi")),
+        *((name, True, "today") for name in ("django", "flask")),
+        ("flask", False, PREVIOUS),
+    ],
     indirect=["second_database"],
 )
 def test_released_producers_reach_a_released_receiver(
     examples, framework, second_database, db_url, receivers_url, records, environ, settings,
-    endpoint_keyring, tmp_path,
+    endpoint_keyring, tmp_path, library,
 ):  # fmt: skip
     def run(folder, *arguments):
         ours = environ(url="http://127.0.0.1:1", token="unused")
+        if library == PREVIOUS:
+            ours = of_release(PREVIOUS, ours)
         urls = {"DATABASE_URL": db_url, "SHOP_DATABASE_URL": db_url}
         command = [sys.executable, *arguments]
         return subprocess.call(command, cwd=examples / folder, env=os.environ | ours | urls)

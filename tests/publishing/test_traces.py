@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 
 import psycopg
@@ -15,8 +14,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.producer import Producer
 from fencepost.worker.worker import Worker
 from support import libraries
+from support.dumps import RELEASES, Dump
 from support.factories import subscribe
-from support.programs import RELEASES, migrate_as, of_release
 from support.receiver import Answer, Receiver, in_turn
 from support.samples import INVALID, TRACE, VALID
 from support.workers import WorkerThread
@@ -102,15 +101,13 @@ def test_current_opentelemetry_span_is_the_default_traceparent(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_producer_may_be_upgraded_before_the_schema(
-    release: str, fresh_database: Any, environ: Any, keyring: Keyring, tmp_path: Path
-) -> None:
+def test_a_producer_may_be_upgraded_before_the_schema(release: str, fresh_database: Any) -> None:
+    dump = Dump(release)
     with fresh_database("template0") as url:
-        migrate_as(of_release(release, environ(url)), tmp_path / "migrate.log")
+        dump.restore(url)
         with psycopg.connect(url) as conn:
-            assert publish(
-                conn, "a.b", {}, producer=Producer(keyring), traceparent=TRACED, tracestate="a=1"
-            )
+            producer = Producer(dump.keyring)
+            assert publish(conn, "a.b", {}, producer=producer, traceparent=TRACED, tracestate="a=1")
 
 
 def test_database_stores_valid_traceparents_and_ignores_invalid_ones(db: Connection[Any]) -> None:

@@ -16,9 +16,9 @@ from fencepost.local.postgres import choose_server_os_user, packaged_bin_dir
 from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from support import ROOT
+from support.dumps import Dump
 from support.host_app import Application, as_login, run, tool
 from support.postgres import data_folder, following, halt
-from support.programs import migrate_as, of_release
 from support.waiting import eventually
 
 pytestmark = pytest.mark.release
@@ -155,22 +155,22 @@ def test_delivery_continues_after_pg_upgrade_from_15_to_18(guest, start_server, 
 
 
 @pytest.mark.parametrize(
-    ("release", "events", "says"),
+    ("release", "copies", "says"),
     [("0.5.0", 2, "rows may be doubled"), ("0.6.0", 1, "restored over a newer schema")],
 )
 def test_an_old_dump_over_an_upgraded_database_is_named_and_not_migrated(
-    guest, empty_url, environ, tmp_path, release, events, says
+    guest, empty_url, tmp_path, release, copies, says
 ):
-    old = of_release(release, environ(empty_url, environment="production"))
-    migrate_as(old, tmp_path / "log")
-    run(empty_url, "SELECT webhook_publish_json('a.b', '{}')")
+    Dump(release).restore(empty_url)
+    keys = Dump(release).record["settings"]
     admin = as_login(empty_url, "postgres")
+    (events,) = run(admin, "SELECT count(*) FROM webhook_events")
     tool("pg_dump", "-Fc", "-f", tmp_path / "dump", admin)
-    guest.command(empty_url, "migrate")
+    guest.command(empty_url, "migrate", **keys)
     restore = [packaged_bin_dir() / "pg_restore", "--clean", "-d", admin, tmp_path / "dump"]
     subprocess.run(restore, capture_output=True, check=False)
-    assert run(admin, "SELECT count(*) FROM webhook_events") == [events]
+    assert run(admin, "SELECT count(*) FROM webhook_events") == [events * copies]
 
-    (found,) = guest.findings(empty_url, "schema")
+    (found,) = guest.findings(empty_url, "schema", **keys)
     assert says in found["message"]
-    assert says in guest.command(empty_url, "migrate", status=1).stderr
+    assert says in guest.command(empty_url, "migrate", status=1, **keys).stderr

@@ -13,8 +13,7 @@ from fencepost.store.health import mail
 from fencepost.store.installation import environment
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.fan_outs import fan_out_and_lease
-from support.host_app import as_login, pay, run
-from support.programs import migrate_as, of_release
+from support.host_app import pay, run
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 
@@ -125,25 +124,3 @@ def test_unnamed_database_adopts_an_environment_name_but_its_copy_does_not(db_ur
     assert accepts(db_url, "production")
     assert accepts(db_url, "")
     assert not accepts(db_url, "staging")
-
-
-def test_upgraded_database_accepts_any_environment_until_confirm_only(
-    guest, empty_url, environ, tmp_path, copy_of
-):
-    migrate_as(of_release("0.4.0", environ(empty_url)), tmp_path / "log")
-    guest.command(empty_url, "migrate")
-    assert all(accepts(empty_url, name) for name in ("eu", "", "us"))
-    with copy_of(empty_url) as copy:
-        assert not accepts(copy, "staging")
-    guest.command(empty_url, "environment", "confirm", "--only")
-    assert not accepts(empty_url, "eu")
-
-
-@pytest.mark.release
-def test_a_copy_of_a_fleets_owner_becomes_a_single_database(guest, fleet, empty_url, restore):
-    guest.move_in(fleet.a.url)
-    restore(fleet.a.superuser_url, as_login(empty_url, "postgres"))
-    guest.command(empty_url, "environment", "detach", "--yes", environment="staging")
-    assert run(empty_url, "SELECT name FROM webhook_nodes") == []
-    for node in fleet:
-        assert node.rows("SELECT removed_at FROM webhook_subscriptions") == [(None,)]

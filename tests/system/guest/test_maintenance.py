@@ -1,6 +1,5 @@
 """VACUUM, REINDEX, migrations and retention run while the application publishes."""
 
-import signal
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -17,9 +16,9 @@ from fencepost.store.repairs import list_partitions
 from fencepost.store.schema import head_revision, migrate
 from fencepost.store.sending import fanout
 from fencepost.worker import loop
+from support.dumps import Dump, Tunnel
 from support.factories import pass_time
 from support.host_app import INVOICES, PAY, Application, as_login, run, tool
-from support.programs import PREVIOUS, Program, command_as, migrate_as, of_release
 from support.waiting import eventually
 
 HOUR = 3600
@@ -64,20 +63,13 @@ def test_long_open_transaction_blocks_no_delivery_rollup_or_migrate(guest, url):
 
 
 def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
-    guest, empty_url, environ, tmp_path, monkeypatch
+    guest, empty_url, monkeypatch
 ):
     monkeypatch.setattr(repairs, "MAX_TRAIL_ROWS_TO_COPY", 1)
-    url = empty_url
-    oldest, previous = (of_release(release, environ(url)) for release in ("0.4.0", PREVIOUS))
-    migrate_as(oldest, tmp_path / "log")  # the last release that made daily partitions
+    url, dump = empty_url, Dump("0.4.0")  # the last release that made daily partitions
+    dump.restore(url)
     run(url, INVOICES)
-    subscribe = ("subscription", "add", "shop", guest.receiver.url, "--tenant", "acme")
-    command_as(oldest, tmp_path / "log", *subscribe)
     with Application(url), ThreadPoolExecutor() as pool, psycopg.connect(url) as long:
-        with Program(oldest, tmp_path / "log", name="oldest") as worker:
-            guest.receiver.wait_for(1)
-            worker.send(signal.SIGTERM)
-            assert worker.wait() == 0
         long.execute(PAY, (uuid.uuid4(),))
         long.execute("SELECT 1")  # as an idle transaction, it holds locks but no snapshot
         with pytest.raises(SchemaError, match="blocking the migration"):
@@ -85,15 +77,23 @@ def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
         migrating = pool.submit(migrate, url)
         long.commit()
         assert migrating.result() == head_revision()
-    with Program(previous, tmp_path / "log", name="previous"):
-        guest.wait_until_delivered(url)
 
-    move_clock(url, 40 * 24)
-    old_rows = "SELECT seq FROM webhook_delivery_attempts WHERE created_at < now()"
-    with guest.serving(url), psycopg.connect(url, autocommit=True) as conn:
-        eventually(lambda: not run(url, old_rows))
-        assert list_partitions(conn)
-        eventually(lambda: migrate(url) and not list_partitions(conn))
+    (dumped_at,) = run(url, "SELECT max(created_at) FROM webhook_delivery_attempts")
+    old_rows = "SELECT seq FROM webhook_delivery_attempts WHERE created_at <= %s"
+    unfinished = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
+    with Tunnel() as tunnel, Application(url), psycopg.connect(url, autocommit=True) as conn:
+        chosen = dump.settings(tunnel)
+        guest.command(url, "subscription", "resume", "gone", **chosen)
+        with guest.worker(url, **chosen):
+            eventually(lambda: dump.arrived(tunnel) >= dump.deliveries("waiting"))
+            guest.command(url, "dlq", "replay", "--yes", **chosen)
+            eventually(lambda: not run(url, unfinished))
+        move_clock(url, 40 * 24)
+        with guest.worker(url, **chosen):
+            eventually(lambda: not run(url, old_rows, dumped_at))
+            assert list_partitions(conn)
+            eventually(lambda: migrate(url) and not list_partitions(conn))
+        guest.command(url, "verify", **chosen)
 
 
 @pytest.mark.release

@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 from fencepost.errors import SchemaError
+from support.dumps import RELEASES, Dump
 from support.host_app import Application, as_login, run, tool
-from support.programs import RELEASES, migrate_as, of_release
 
 
 def rights(url):
@@ -42,12 +42,12 @@ def test_doctor_reports_and_migrate_repairs_a_restore_without_grants(
 @pytest.mark.release
 @pytest.mark.parametrize("release", RELEASES)
 def test_migrate_repairs_an_earlier_releases_restore_without_grants(
-    guest, url, empty_url, restore, fresh_database, environ, tmp_path, release
+    guest, url, empty_url, restore, fresh_database, release
 ):
     with fresh_database("template0") as old:
-        migrate_as(of_release(release, environ(old)), tmp_path / "log")
+        Dump(release).restore(old)
         restore(old, empty_url, "--no-owner", "--no-acl")
-    guest.command(empty_url, "migrate")
+    guest.command(empty_url, "migrate", **Dump(release).record["settings"])
     assert rights(empty_url) == rights(url)
 
 

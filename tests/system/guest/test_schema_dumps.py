@@ -2,8 +2,9 @@
 
 import pytest
 
+from support.dumps import Dump
 from support.host_app import run
-from support.programs import PREVIOUS, migrate_as, of_release
+from support.programs import PREVIOUS
 
 AS_RAILS_DOES = ("--schema-only", "--no-privileges", "--no-owner")
 PUBLISH = """SELECT webhook_publish_json('invoice.paid', '{"invoice": 7}', 'paid-7',
@@ -51,10 +52,10 @@ def test_migrate_restores_each_triggers_firing_mode(guest, db_url):
 @pytest.mark.release
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0", PREVIOUS])
 def test_schema_dump_of_an_earlier_release_can_be_migrated(
-    release, guest, db_url, empty_url, restore, fresh_database, environ, tmp_path
+    release, guest, db_url, empty_url, restore, fresh_database
 ):
     with fresh_database("template0") as old:
-        migrate_as(of_release(release, environ(old)), tmp_path / "log")
+        Dump(release).restore(old)
         restore(old, empty_url, *AS_RAILS_DOES)
     guest.command(empty_url, "migrate")
     assert filled(empty_url) == filled(db_url)

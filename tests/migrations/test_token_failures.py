@@ -1,10 +1,9 @@
-"""Deliveries that had no OAuth2 token, as this release and the one before read them."""
+"""Deliveries that had no OAuth2 token, which are stored as ``http_5xx`` without a status."""
 
 from datetime import timedelta
 from functools import partial
 
 import pytest
-import requests
 from sqlalchemy import select
 
 from fencepost.dashboard.db.models import Delivery
@@ -17,14 +16,13 @@ from fencepost.store.health.diagnoses import diagnose_subscriptions
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.statistics import dead_groups
-from support.dashboard import form_token, portal_link, start, stop
+from fencepost.worker.worker import Worker
 from support.factories import pass_time
-from support.ports import free_port
-from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver
 from support.sending import Sending
 from support.transitions import roll, settle, track
 from support.waiting import eventually
+from support.workers import WorkerThread
 
 pytestmark = pytest.mark.slow
 
@@ -48,76 +46,32 @@ def failed(records, settings, db_url, endpoint_keyring):
         yield dead.id
 
 
-@pytest.fixture
-def dashboard(environ, db_url, records, tmp_path):
-    """Start the dashboard of a release, and return an admin's session with it."""
-    started, cookie, token = [], records.user("root", "admin"), records.token("admin")
-
-    def run(release=None):
-        url = f"http://{(address := f'127.0.0.1:{free_port()}')}"
-        own = environ(db_url, bind=address)
-        own = of_release(release, own) if release else own
-        started.append(start(own, tmp_path / f"{release}.log", url))
-        session = requests.Session()
-        session.trust_env = False
-
-        def ask(path, method="GET", **options):
-            is_ok = options.pop("is_ok", True)
-            if path.startswith("/api"):
-                options["headers"] = {"Authorization": f"Bearer {token}"}
-            elif not path.startswith("/portal"):
-                options["cookies"] = {"fencepost_session": cookie}
-            response = session.request(method, url + path, **options)
-            assert response.ok is is_ok, (release, path, response.text[:500])
-            assert not response.history or "/login" not in response.url
-            return response
-
-        return ask
-
-    yield run
-    for process in started:
-        stop(process)
-
-
-def test_current_and_previous_release_both_read_token_failures(
-    failed, dashboard, records, environ, db_url, tmp_path
+def test_the_api_and_the_pages_tell_token_failures_from_a_503(
+    failed, records, settings, db_url, make_app
 ):
-    new, old = dashboard(), dashboard(PREVIOUS)
+    client = make_app(db_url).test_client()
+    client.set_cookie("fencepost_session", records.user("root", "admin"))
+    token = {"Authorization": f"Bearer {records.token('admin')}"}
 
-    def errors(ask, query):
-        rows = ask(f"/api/v1/deliveries?{query}").json()["data"]
+    def errors(query):
+        rows = client.get(f"/api/v1/deliveries?{query}", headers=token).json["data"]
         return sorted(row["last_error"] for row in rows)
 
-    for ask in (new, old):
-        assert errors(ask, "err=token_unavailable") == ["token_unavailable"] * 2
-        assert errors(ask, "err=http_5xx") == ["http_5xx"]
-        assert len(errors(ask, "err=http_5xx&err=token_unavailable")) == 3
-        assert errors(ask, "err=token_unavailable&err=dns&state=dlq") == ["token_unavailable"]
+    assert errors("err=token_unavailable") == ["token_unavailable"] * 2
+    assert errors("err=http_5xx") == ["http_5xx"]
+    assert len(errors("err=http_5xx&err=token_unavailable")) == 3
+    assert errors("err=token_unavailable&err=dns&state=dlq") == ["token_unavailable"]
     for page in ("/dlq", "/subscriptions", f"/subscriptions/{failed}"):
-        assert "token_unavailable" in new(page).text, page
+        assert "token_unavailable" in client.get(page).text, page
 
     wanted = {"filter": {"err": ["token_unavailable", "dns"], "state": "dlq"}, "reason": "repaired"}
-    replay = new("/api/v1/replays", "POST", json=wanted).json()["id"]
-    ids = [id_ for (id_,) in records.conn.execute("SELECT id FROM webhook_deliveries")]
-    shared = ["/deliveries", *(f"/deliveries/{id_}" for id_ in ids), f"/subscriptions/{failed}"]
-    for path in ("/", "/dlq", "/subscriptions", "/tenants", f"/replays/{replay}", *shared):
-        old(path)
-    for path in ("/stats", "/dlq", f"/replays/{replay}", *shared):
-        old(f"/api/v1{path}")
-    link = portal_link(records)
-    old(link, "POST", data={"csrf_token": form_token(old(link).text)})
-    for path in ("/subscriptions", *shared):
-        old(f"/portal{path}")
-
-    new(f"/api/v1/replays/{replay}/start", "POST", json={"confirm": 1})
-    log = tmp_path / "worker.log"
-    of_old = of_release(PREVIOUS, environ(db_url))
-    with Program(environ(db_url) | of_old, log, name="old"):
-        query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = %s"
+    replay = client.post("/api/v1/replays", json=wanted, headers=token).json["id"]
+    client.post(f"/api/v1/replays/{replay}/start", json={"confirm": 1}, headers=token)
+    query = "SELECT count(*) FROM webhook_delivery_attempts WHERE state = %s"
+    with WorkerThread(Worker(settings(db_url))):
         eventually(lambda: records.value(query, "DLQ") == 3)
     assert records.value(query, "REPLAYED") == 1
-    assert errors(new, "err=token_unavailable&state=dlq") == ["token_unavailable"]
-    assert "Traceback" not in log.read_text()
+    assert errors("err=token_unavailable&state=dlq") == ["token_unavailable"]
 
 
 def test_filter_stored_by_0_4_0_still_matches_token_failures(failed, records):

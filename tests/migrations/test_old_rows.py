@@ -1,0 +1,117 @@
+"""Rows that only earlier releases stored get today's form, and keep their meaning."""
+
+import psycopg
+import pytest
+
+from fencepost.store.installation import environment
+from fencepost.store.publishing import compression
+from fencepost.store.schema import migrate
+from fencepost.worker.worker import Worker
+from support.dumps import Dump, Tunnel
+from support.host_app import run
+from support.programs import PREVIOUS, migrate_as, of_release
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def api(make_app):
+    """``api(release, url, token)`` is a client of the API, with one of a dump's tokens."""
+
+    def make(release, url, token):
+        record = Dump(release).record
+        client = make_app(url, **record["settings"]).test_client()
+        client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {record['tokens'][token]['token']}"
+        return client
+
+    return make
+
+
+def test_a_token_of_0_3_0_that_could_make_portal_links_gets_that_scope(restored, api):
+    migrate(url := restored("0.3.0"))
+    scopes = run(url, "SELECT jsonb_object_agg(name, scopes) FROM webhook_api_tokens")[0]
+    assert scopes["tenants"] == ["tenants", "portal-links"]
+    assert scopes["reader"] == ["deliveries"]
+    assert not scopes["admin"]
+    link = api("0.3.0", url, "tenants").post("/api/v1/tenants/acme/portal-link", json={})
+    assert link.json["url"]
+
+
+def test_replays_of_0_3_0_send_no_more_than_was_confirmed(restored, api, settings):
+    """Those whose period has an end would select more today, and so are cancelled."""
+    dump = Dump("0.3.0")
+    migrate(url := restored(dump.name))
+    states = run(url, "SELECT jsonb_object_agg(reason, state) FROM webhook_replays")[0]
+    assert states["draft with an end"] == states["paused with an end"] == "CANCELLED"
+    assert (states["draft"], states["paused"]) == ("DRAFT", "PAUSED")
+
+    (paused,) = run(url, "SELECT id FROM webhook_replays WHERE reason = 'paused'")
+    assert api(dump.name, url, "admin").post(f"/api/v1/replays/{paused}/resume").status_code == 200
+    expected = dump.deliveries("waiting")
+    events = dump.record["events"]
+    expected.update(
+        pair for pair in dump.deliveries("dead") if events[pair[0]]["type"] == "orders.sent"
+    )
+    with Tunnel() as tunnel, WorkerThread(Worker(settings(url, **dump.settings(tunnel)))):
+        eventually(lambda: dump.arrived(tunnel) >= expected)
+        eventually(
+            lambda: run(url, "SELECT finished_at FROM webhook_replays WHERE id = %s", paused)[0]
+        )
+    assert dump.arrived(tunnel) == expected
+
+
+def test_a_test_that_0_5_0_kept_retrying_gets_one_last_attempt(restored, settings):
+    dump = Dump("0.5.0")
+    url = restored(dump.name)
+    waiting = "SELECT event_id::text FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
+    (test,) = run(url, f"{waiting} AND event_type = 'fencepost.test'")
+    migrate(url)
+    with Tunnel(503) as tunnel, WorkerThread(Worker(settings(url, **dump.settings(tunnel)))):
+        eventually(lambda: test not in run(url, f"{waiting} OR worker_id IS NOT NULL"))
+    assert [each.header("webhook-id") for each in tunnel.requests].count(test) == 1
+
+
+@pytest.mark.parametrize(("release", "is_on"), [("0.5.0", False), ("0.6.0", True)])
+def test_an_upgrade_turns_compression_neither_on_nor_off(restored, release, is_on):
+    migrate(url := restored(release))
+    with psycopg.connect(url) as conn:
+        assert compression.read_choice(conn) is is_on
+
+
+def accepts(url, name):
+    with psycopg.connect(url) as conn:
+        return name in environment.record_environment_if_accepted(conn, name)
+
+
+def test_a_database_of_0_4_0_keeps_the_environments_that_used_it_and_takes_no_other(
+    restored, environ, tmp_path
+):
+    url = restored("0.4.0")
+    old = of_release(PREVIOUS, environ(url, **Dump("0.4.0").record["settings"]))
+    migrate_as(old, tmp_path / "log")
+    for name in ("eu", "us"):
+        assert name in run(url, "SELECT webhook_join_environment(%s)", name)[0]
+    migrate(url)
+    assert [accepts(url, name) for name in ("staging", "eu", "us")] == [False, True, True]
+
+
+def test_a_database_of_0_4_0_without_a_name_takes_the_first_one(restored):
+    migrate(url := restored("0.4.0"))
+    assert [accepts(url, name) for name in ("eu", "us")] == [True, False]
+
+
+def test_the_migration_keeps_what_other_roles_were_granted(restored):
+    rights = (
+        "SELECT unnest(proacl)::text FROM pg_proc"
+        " WHERE proname = 'webhook_publish' AND prosecdef ORDER BY 1"
+    )
+    with psycopg.connect(url := restored("0.2.0"), autocommit=True) as conn:
+        conn.execute("GRANT ALL ON FUNCTION webhook_publish TO pg_monitor WITH GRANT OPTION")
+        before = run(url, rights)
+        conn.execute("PREPARE earlier AS SELECT webhook_publish('a.b', '{}')")
+        conn.execute("EXECUTE earlier")
+        migrate(url)
+        assert run(url, rights) == before
+        conn.execute("EXECUTE earlier")
