@@ -96,7 +96,7 @@ def test_newer_schema_is_accepted_unless_serves_from_excludes_this_release(db_ur
 
 
 def test_an_interrupted_installation_is_finished_as_a_new_one(fresh_database, monkeypatch):
-    def interrupt(*_):
+    def interrupt(*_, **__):
         raise KeyboardInterrupt
 
     with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:

@@ -65,7 +65,6 @@ WORKER = {
         "webhook_rollup_sums",
         "webhook_rollups",
         "webhook_routes",
-        "webhook_sending_holds",
         "webhook_schema_findings",
         "webhook_slowdowns",
         "webhook_unchecked_events",
@@ -144,7 +143,6 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "worker": {
             "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
-            "webhook_mark_copies", "webhook_take_report", "webhook_take_edits",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
             "webhook_prune_tokens", "webhook_correct_future_times",
             "webhook_relay_events", "webhook_drop_unfinished_index",
@@ -159,14 +157,13 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "tenant": {
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
-            "webhook_listen", "webhook_worker_revisions", "webhook_closed_types",
+            "webhook_listen", "webhook_closed_types",
             "webhook_closed_periods", "webhook_read_environment", "webhook_has_older_publisher",
             "webhook_is_compressing", "webhook_set_portal_contact",
         },
     }  # fmt: skip
     allowed["worker"] |= {
         "webhook_arrange_buckets",
-        "webhook_worker_revisions",
         "webhook_closed_types",
         "webhook_closed_periods",
         "webhook_has_older_publisher",
@@ -178,12 +175,9 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "webhook_set_portal_contact",  # as a member of the tenants' role
         "webhook_read_environment",
         "webhook_listen",
-        "webhook_mark_copies",
-        "webhook_take_edits",
         "webhook_closed_periods",
         "webhook_has_older_publisher",
         "webhook_closed_types",
-        "webhook_worker_revisions",
     }
     for role in ("worker", "dashboard", "tenant"):
         allowed[role].add("webhook_held_types")
