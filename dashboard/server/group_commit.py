@@ -15,6 +15,7 @@ from fencepost.dashboard.runtime import ProcessServices
 from fencepost.publish import validate_and_seal_events
 from fencepost.store.connections import is_database_outage
 from fencepost.store.publishing.publish import HttpPublishRequest, publish_http_batch
+from fencepost.store.schema import head_revision
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,11 @@ class GroupCommitter:
         batch = [(calls[index], each) for index, each in valid]
         try:
             stamp, published_numbers = publish_http_batch(
-                conn, batch, stamp=self._cache_version, node=self._producer.node
+                conn,
+                batch,
+                revision=head_revision(),
+                stamp=self._cache_version,
+                node=self._producer.node,
             )
         except psycopg.Error as error:
             if conn.closed or is_database_outage(error):

@@ -1,16 +1,13 @@
 """``fencepost migrate``: create or upgrade the schema."""
 
-from contextlib import closing
-
 import click
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import Session
+from fencepost.cli.session import Session, audit_actor_name
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations import first_access, migrations, release
+from fencepost.operations import first_access, migrations, release, split
 from fencepost.operations.connections import open_cli_connection
-from fencepost.operations.fleet.migrations import NodeNotMigratedError
 from fencepost.settings import Settings
 
 despite_missing_keys_option = click.option(
@@ -30,11 +27,9 @@ without_roles_option = click.option(
     cls=CommandWithExamples,
     examples=(
         "fencepost migrate",
-        "fencepost migrate --all-nodes",
         "FENCEPOST_DATABASE_URL=postgresql://owner@db/app fencepost migrate",
     ),
 )
-@click.option("--all-nodes", is_flag=True, help="Migrate every node of a fleet, the owner last.")
 @click.option(
     "--despite-subscribers",
     is_flag=True,
@@ -42,12 +37,19 @@ without_roles_option = click.option(
 )
 @despite_missing_keys_option
 @without_roles_option
-def migrate_command(**flags: bool) -> None:
+@click.option(
+    "--split-fleet",
+    is_flag=True,
+    help="First make this node of a fleet an installation of its own. Run it on the owner last.",
+)
+def migrate_command(*, split_fleet: bool, despite_missing_keys: bool, **flags: bool) -> None:
     """Create or upgrade the database schema.
 
     Creates missing roles, tables and functions, restores their owners and grants, and stores
-    FENCEPOST_REQUIRE_SEALED and FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun. Workers
-    and dashboards of the previous release keep working during the upgrade.
+    FENCEPOST_REQUIRE_SEALED and FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun.
+
+    An upgrade's last step shuts out the workers and dashboards of earlier releases, so restart them
+    afterwards. Your application goes on publishing. Going back takes a backup.
 
     Adds the user of FENCEPOST_ADMIN_PASSWORD and the token FENCEPOST_ADMIN_TOKEN, if they are new.
 
@@ -58,13 +60,14 @@ def migrate_command(**flags: bool) -> None:
     if upcoming:
         click.echo(f"The web process will answer for {', '.join(upcoming.trusted_hosts)}.")
     with ensure_database_running(configured) as settings:
-        steps = migrations.migrate_nodes(settings, upcoming=upcoming, say=print_to_stderr, **flags)
-        try:
-            for node, revision in steps:
-                subject = f"Node {node}: the schema" if node else "The schema"
-                click.echo(f"{subject} {settings.schema} is at {revision}.")
-        except NodeNotMigratedError as error:
-            raise click.ClickException(str(error)) from error  # this keeps its line breaks
+        if upcoming:
+            release.check_against_database(
+                upcoming, despite_missing_keys=despite_missing_keys, say=print_to_stderr
+            )
+        if split_fleet:
+            split.split_fleet(settings, actor=audit_actor_name(), echo=click.echo)
+        revision = migrations.migrate_and_store_settings(settings, say=print_to_stderr, **flags)
+        click.echo(f"The schema {settings.schema} is at {revision}.")
         set_up_first_access(settings)
         if upcoming:
             release.warn_of_other_installations(settings, say=print_to_stderr)
@@ -74,10 +77,8 @@ def set_up_first_access(settings: Settings) -> None:
     """Add the administrator and the token that the settings hold, and say what happened."""
     if not (settings.admin_password or settings.admin_token):
         return
-    with (
-        open_cli_connection(settings, "owner") as conn,
-        closing(Session(conn, settings, "owner")) as db,
-    ):
+    with open_cli_connection(settings, "owner") as conn:
+        db = Session(conn, settings, "owner")
         if settings.admin_password:
             click.echo(first_access.ensure_admin(db, settings.admin_name, settings.admin_password))
         if settings.admin_token:

@@ -1,62 +1,19 @@
-"""Creating or upgrading the schema of a database, or of all nodes of a fleet."""
+"""Creating or upgrading the schema, and storing the settings that the database enforces."""
 
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 from psycopg import Connection
 
 from fencepost.errors import SchemaError
-from fencepost.operations import release
-from fencepost.operations.connections import (
-    open_cli_connection,
-    settings_for_node,
-)
-from fencepost.operations.fleet.migrations import (
-    migrate_all_nodes,
-    read_nodes,
-    warn_of_nodes_behind,
-)
+from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.connections import read_single_login
 from fencepost.store.installation import checks, environment, objects
 from fencepost.store.publishing import publish
 from fencepost.store.schema import migrate
 
-_Say = Callable[[str], object]
-
-
-def migrate_nodes(
-    settings: Settings,
-    *,
-    upcoming: Settings | None,
-    all_nodes: bool,
-    despite_subscribers: bool,
-    despite_missing_keys: bool,
-    without_roles: bool,
-    say: _Say,
-) -> Iterator[tuple[str | None, str]]:
-    """Yield each migrated node and its revision. None stands for the configured database alone.
-
-    ``upcoming`` are the settings of a platform's release, which are first checked on every node.
-    """
-    nodes = read_nodes(settings, is_required=all_nodes)
-    if upcoming:
-        others = [node for node in nodes.fleet if not node.is_here and node.name not in nodes.away]
-        for each in (upcoming, *(settings_for_node(upcoming, node) for node in others)):
-            release.check_against_database(each, despite_missing_keys=despite_missing_keys, say=say)
-    run = partial(
-        migrate_and_store_settings,
-        despite_subscribers=despite_subscribers,
-        without_roles=without_roles,
-        say=say,
-    )
-    if all_nodes and nodes.fleet:
-        yield from migrate_all_nodes(settings, nodes, run)
-    else:
-        revision = run(settings)
-        yield None, revision
-        warn_of_nodes_behind(nodes, revision, say)
+type _Say = Callable[[str], object]
 
 
 def migrate_and_store_settings(
@@ -102,7 +59,11 @@ def _register_environment_name(conn: Connection[Any], name: str, say: _Say) -> N
             f"Note: {environment.explain_environment_mismatch(name, names)};"
             f" {environment.ENVIRONMENT_MISMATCH_ADVICE}"
         )
-    elif before and before.is_open and not before.names:
+    elif (
+        before
+        and not before.names
+        and environment.count_subscriptions_and_unsent(conn).subscriptions
+    ):
         say(
             "Note: this database had no name, and now belongs to"
             f" {environment.format_environment_names(name)}. If it is a copy, start no worker"

@@ -17,6 +17,7 @@ from fencepost.store.installation.environment import (
     read_accepted_environments,
 )
 from fencepost.store.installation.setup import list_installations
+from fencepost.store.schema import current_revision, head_revision
 
 
 def load_new_settings() -> Settings:
@@ -56,7 +57,8 @@ def check_against_database(
         if environments.is_accepted and not despite_missing_keys:
             rings = _load_keyrings(settings, say)
             _refuse_on(check_stored_data(conn, *rings, is_detached=environments.is_detached))
-            if beside_old_workers:
+            # An upgrade of the schema shuts the running workers out, so their keys do not matter.
+            if beside_old_workers and current_revision(conn) == head_revision():
                 _refuse_on(check_workers_can_decrypt(conn, *rings))
 
 

@@ -30,6 +30,7 @@ from fencepost.settings.table import read_config_file
 from fencepost.store import connection_budget
 from fencepost.store.connections import connect_without_role, translate_database_errors
 from fencepost.store.installation import setup as store
+from fencepost.store.schema import head_revision, revision_from_pg_catalog
 
 KEY_FILES: Final = ("keys", "endpoint-keys")
 _SECRETS_TO_MAKE: Final = (*KEY_FILES, "secret-key")
@@ -45,6 +46,10 @@ _NOT_STARTED_YET: Final = ".not-started"
 """This file tells an unfinished setup from one whose services were all disabled afterwards."""
 _NEW_SCHEMA: Final = "webhooks"
 _CONNECT_SECONDS: Final = 30
+_UPGRADE_NOTE: Final = (
+    "Note: this upgrades the database's schema, and going back takes a backup from before it."
+    " Workers and dashboards on other machines stop until you upgrade them too."
+)
 
 
 class Step(NamedTuple):
@@ -92,6 +97,8 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
         _warn_of_changed_rules(stored, settings, say)
         if is_joining and not host.path_of(_NOT_STARTED_YET).exists():
             say(_advise_on_joining())
+        if is_installed and (revision_from_pg_catalog(conn) or "") < head_revision():
+            say(_UPGRADE_NOTE)
         limit = settings.connection_limit or connection_budget.read_connection_limit(conn)
         return [
             *_file_steps(choices, new),
@@ -278,14 +285,16 @@ def _write_secret(name: str, make: Callable[[], str]) -> None:
 def _migration_step(choices: Choices, say: Callable[[str], object]) -> Step:
     def migrate() -> None:
         settings = load_settings(as_owner=True)
-        migrate_and_store_settings(settings, without_roles=choices.without_roles, say=say)
-        # Only now can a database be read that is old, or was restored without its grants.
-        release.check_against_database(
+        check_keys = partial(
+            release.check_against_database,
             settings,
             despite_missing_keys=choices.despite_missing_keys,
             beside_old_workers=False,
             say=say,
         )
+        check_keys()  # while a refusal still leaves the running services at work
+        migrate_and_store_settings(settings, without_roles=choices.without_roles, say=say)
+        check_keys()  # only now can a database be read that is old, or lacks its grants
 
     command = "fencepost migrate" + " --without-roles" * choices.without_roles
     return Step("Migrate the database", [command], migrate)

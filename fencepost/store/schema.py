@@ -6,7 +6,7 @@ Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import the
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
@@ -69,7 +69,7 @@ def migrate(
     """Create, upgrade or repair the schema and return its revision.
 
     Creates missing roles and grants them to the login, so a small installation needs only one. It
-    is safe to rerun, after a failure or from an older version that the schema still supports.
+    is safe to rerun after a failure.
 
     Args:
         url: a direct connection, not a pooler. If it lacks rights, the error names them.
@@ -97,14 +97,15 @@ def migrate(
             if damage := describe_failed_restore(conn, schema):
                 raise SchemaError(f"Nothing was migrated: {'; '.join(damage)}.")
             if current is not None:
+                _refuse_fleet(conn)
                 _check_can_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
                 _restore_owners_and_grants(conn, schema, current, patience, say)
                 conn.execute(_SQL.insert_version_row_if_missing, {"revision": current})
-                _check_no_outdated_workers(conn)
             take_role(conn, "owner", schema)
             is_new = current is None or bool(fetch_value(conn, _SQL.is_being_installed))
             if current != head_revision():
-                _run_pending_migrations(url, schema, patience, is_new=is_new)
+                in_use = objects.list_installed_objects(conn, schema, current) if current else []
+                _run_pending_migrations(url, schema, patience, in_use, is_new=is_new)
             _write_revision_to_pg_catalog(conn, patience)
             repairs.restore_seed_rows_and_triggers(conn, patience)
             if is_new:
@@ -149,6 +150,20 @@ def current_revision(conn: Connection[Any]) -> str | None:
     if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
         return None
     return fetch_value(conn, "SELECT version_num FROM fencepost_schema_version")
+
+
+def is_fleet(conn: Connection[Any]) -> bool:
+    """Return whether this database is a node of a fleet, which releases before 0.9.0 could run."""
+    has_nodes = "webhook_nodes" in objects.list_table_names(current_revision(conn) or "")
+    return has_nodes and bool(fetch_value(conn, "SELECT EXISTS (SELECT FROM webhook_nodes)"))
+
+
+def _refuse_fleet(conn: Connection[Any]) -> None:
+    if is_fleet(conn):
+        raise SchemaError(
+            "Nothing was migrated: this database is a node of a fleet. Stop the workers and"
+            " dashboards, and run `fencepost migrate --split-fleet` on each node, the owner last."
+        )
 
 
 def revision_from_pg_catalog(conn: Connection[Any]) -> str | None:
@@ -257,6 +272,11 @@ def _explain_migration_errors(conn: Connection[Any], schema: str) -> Iterator[No
             "A transaction is blocking the migration; find it in pg_stat_activity by"
             " its xact_start, end it, and run `fencepost migrate` again."
         ) from error
+    except psycopg.errors.DependentObjectsStillExist as error:
+        raise SchemaError(
+            "An object of yours depends on one that the migration drops:"
+            f" {error.diag.message_detail}. Drop yours, and run `fencepost migrate` again."
+        ) from error
     except _NAME_CLASH_ERRORS as error:
         raise _name_clash_error(schema, error.diag.message_primary or "") from error
     except psycopg.errors.InsufficientPrivilege as error:
@@ -330,8 +350,18 @@ def _list_replication_subscribers(conn: Connection[Any], schema: str) -> list[st
     return fetch_column(conn, _SQL.list_replication_subscribers, {"schema": schema})
 
 
-def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_new: bool) -> None:
-    """Run the pending migrations as the owner role, so that this role owns every object."""
+def _run_pending_migrations(
+    url: str,
+    schema: str,
+    patience: timedelta,
+    in_use: Sequence[objects.SchemaObject],
+    *,
+    is_new: bool,
+) -> None:
+    """Run the pending migrations as the owner role, so that this role owns every object.
+
+    Running programs keep their rights on the objects ``in_use`` until the last revision.
+    """
     from alembic import command
     from alembic.config import Config
     from alembic.runtime.migration import MigrationInfo
@@ -353,7 +383,8 @@ def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_ne
             driver_conn.execute(_SQL.mark_being_installed)
         if revision >= _GRANTS_TOML_SINCE_REVISION:
             installed = objects.list_installed_objects(driver_conn, schema, revision)
-            grants.restore_grants(driver_conn, installed)
+            spared = () if revision == head_revision() else in_use
+            grants.restore_grants(driver_conn, installed, spared=spared)
             without_roles.hide_tables(driver_conn, schema, installed)
 
     def try_upgrade() -> None:
@@ -378,16 +409,6 @@ def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_ne
             connection=connection, schema=schema, is_new=is_new, after_revision=finish_revision
         )
         ddl.retry_on_lock_timeout(driver_conn, try_upgrade, patience)
-
-
-def _check_no_outdated_workers(conn: Connection[Any]) -> None:
-    """Raise SchemaError if a worker that is too old for the new schema is still running."""
-    if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
-        worker_list = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
-        raise SchemaError(
-            f"Workers older than 0.7.0 cannot run on the new schema: {worker_list}. Stop them, and"
-            " run `fencepost migrate` again. One that was killed counts for a minute."
-        )
 
 
 # Helpers for the revisions in migrations/versions

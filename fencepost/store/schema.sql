@@ -33,21 +33,14 @@ SELECT to_regclass('fencepost_schema_version') IS NULL AND {our_table('fencepost
 -- name: is_index_valid
 SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)
 
--- name: list_unsupported_workers
--- Running workers older than 0.7.0.
-SELECT worker_id, version FROM webhook_workers w
- WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.', '0.4.', '0.5.', '0.6.') AND {may_worker_be_alive}
- ORDER BY worker_id
-
 -- name: list_replication_subscribers
 -- The replication slots of PostgreSQL subscribers that may replicate our schema,
 -- recognized by a connection that is named after its slot.
 -- Tools such as Debezium, which follow schema changes by themselves, do not match.
--- Our own fleet's slots are excluded by name.
 SELECT s.slot_name::text
   FROM pg_replication_slots s
   JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = s.slot_name
- WHERE s.database = current_database() AND s.plugin = 'pgoutput' AND s.slot_name !~ '^fencepost_.*_[0-9a-f]{8}$'
+ WHERE s.database = current_database() AND s.plugin = 'pgoutput'
    AND (EXISTS (SELECT FROM pg_publication WHERE puballtables)
         OR EXISTS (SELECT FROM pg_publication_namespace p JOIN pg_namespace n ON n.oid = p.pnnspid
                     WHERE n.nspname = %(schema)s)

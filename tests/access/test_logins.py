@@ -27,7 +27,7 @@ def test_the_right_password_opens_a_session(db: Connection[Any]) -> None:
     assert login.session is not None
     assert logins.read_session(db, login.session) == user
     assert login.session not in repr(login)
-    stored = db.execute("SELECT token_hash FROM webhook_sessions").fetchall()
+    stored = db.execute("SELECT credential_hash FROM webhook_sessions").fetchall()
     assert stored == [(hashlib.sha256(login.session.encode()).digest(),)]
     logged = list_actions(db).rows[0]
     assert (logged.actor, logged.action, logged.target) == ("user Dana", "user.login", str(user.id))

@@ -109,9 +109,15 @@ def restore_object_ownership(
     return len(misowned)
 
 
-def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> int:
-    """Make the grants match ``grants.toml`` and return how many differed. This locks no table."""
+def restore_grants(
+    conn: Connection[Any], objects: Sequence[SchemaObject], *, spared: Sequence[SchemaObject] = ()
+) -> int:
+    """Make the grants match ``grants.toml`` and return how many differed. This locks no table.
+
+    Nothing is revoked on the objects that are ``spared``.
+    """
     missing, excess, _ = diff_against_grants_toml(conn, objects)
+    excess = {grant for grant in excess if grant.on not in spared}
     count = len(missing) + len(excess)
     if excess:
         _grant_or_revoke(conn, "REVOKE {} ON {} FROM {} CASCADE", excess)

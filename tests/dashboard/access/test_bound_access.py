@@ -205,7 +205,7 @@ def test_tenant_views_reject_inserts_for_another_tenant(records, subs):
         f"signing_secrets VALUES (gen_random_uuid(), '{subs['globex']}', '')",
         f"delivery_attempts (delivery_id, seq, state) VALUES ('{foreign}', 9, 'REPLAYED')",
         (
-            "tenant_tokens (id, name, secret_hash, role, tenant)"
+            "tenant_tokens (id, name, credential_hash, role, tenant)"
             " VALUES (gen_random_uuid(), 'n', '', 'admin', 'globex')"
         ),
     ):

@@ -17,7 +17,7 @@ CREDENTIALS = """
                 FROM webhook_tenant_sessions
     UNION ALL SELECT concat(id, role, password_hash), NULL, NULL
                 FROM webhook_users WHERE disabled_at IS NULL
-    UNION ALL SELECT token_hash::text, NULL, NULL FROM webhook_login_links
+    UNION ALL SELECT credential_hash::text, NULL, NULL FROM webhook_login_links
 """
 
 

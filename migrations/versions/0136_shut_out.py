@@ -1,0 +1,17 @@
+"""The last step to 0.9.0: it shuts out earlier workers and dashboards, and drops what they used.
+
+Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, bulk actions, the environment
+and their views, for catalog changes.
+"""
+
+from fencepost.store.schema import execute_in_views, execute_sql
+
+revision = "0136"
+down_revision = "0135"
+
+
+def upgrade() -> None:
+    """The functions come first, because replacing them blocks nobody."""
+    execute_sql("0136_functions.sql", "0136_fleet.sql")
+    execute_in_views("0136_views.sql")
+    execute_sql("0136_shut_out.sql")
