@@ -65,7 +65,8 @@ def migrate_command(*, split_fleet: bool, despite_missing_keys: bool, **flags: b
                 upcoming, despite_missing_keys=despite_missing_keys, say=print_to_stderr
             )
         if split_fleet:
-            split.split_fleet(settings, actor=audit_actor_name(), echo=click.echo)
+            with_keys = Settings.load(program="command")
+            split.split_fleet(with_keys, actor=audit_actor_name(), echo=click.echo)
         revision = migrations.migrate_and_store_settings(settings, say=print_to_stderr, **flags)
         click.echo(f"The schema {settings.schema} is at {revision}.")
         set_up_first_access(settings)

@@ -54,7 +54,7 @@ class _Fleet:
 def split_fleet(settings: Settings, *, actor: str, echo: Callable[[str], object]) -> None:
     """Take the configured database out of its fleet, and say where each tenant lives."""
     if (url := settings.database_url) is None:
-        raise ValueError("splitting needs a database URL")
+        raise SettingsError("FENCEPOST_DATABASE_URL: set it to the node that you want to split")
     patience = ddl.TOTAL_LOCK_RETRY_TIME
     with (
         schema.connect_with_migration_lock(url, settings.schema, patience) as conn,

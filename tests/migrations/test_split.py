@@ -143,7 +143,7 @@ def test_a_split_that_is_interrupted_at_any_step_can_be_repeated(fleet, settings
         ):
             with monkeypatch.context() as patch:
                 patch.setattr(target, fault)
-                assert "globex" in fleet.split(name, status=130, one_line=False).stdout
+                assert "globex" in fleet.split(name, status=1, one_line=False).stdout
         assert "nothing to split" in fleet.split(name).stdout
 
     check_sends_what_waited(fleet, settings)
