@@ -13,9 +13,11 @@ import psycopg
 import pytest
 
 from fencepost.encryption.keyring import Keyring
+from support.dumps import Dump
 from support.factories import report_worker
 from support.host import make_host, read_files
 from support.host_app import as_login, run
+from support.programs import PREVIOUS
 from support.waiting import LIMIT
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -200,6 +202,27 @@ def test_it_changes_no_file_that_the_guide_of_0_6_0_made(host, db_url, keys):
     files = read_files(host.root)
     assert_is_running(host, host.run("setup"), services="fencepost-worker@eu")
     assert read_files(host.root) == files
+
+
+def test_it_says_before_an_upgrade_that_going_back_takes_a_backup(host, empty_url, keys):
+    def revision():
+        return run(empty_url, "SELECT version_num FROM fencepost_schema_version")
+
+    dump = Dump(PREVIOUS)
+    dump.restore(empty_url)
+    stored, before = dump.record["settings"], revision()
+    host.write(
+        **keys, database_url=empty_url, conf=f"FENCEPOST_ENVIRONMENT={stored['environment']}"
+    )
+
+    assert "going back takes a backup" in host.setup(empty_url, "--dry-run").stderr
+    assert "keys that are not set" in host.setup(empty_url).stderr
+    assert revision() == before, "the running services would be shut out, and not replaced"
+
+    host.write(keys=stored["keys"], endpoint_keys=stored["endpoint_keys"])
+    assert "going back takes a backup" in host.setup(empty_url).stderr
+    assert revision() > before
+    assert "backup" not in host.setup(empty_url, "--dry-run").stderr
 
 
 def test_it_replaces_workers_that_have_the_wrong_keys(host, db_url, records, keys):

@@ -76,6 +76,15 @@ def test_migration_lock_timeout_explains_what_blocks_it(restored) -> None:
     assert migrate(url) == head_revision()
 
 
+def test_a_view_of_the_applications_that_needs_a_dropped_column_is_named(restored):
+    with _connected(url := restored("0.8.0")) as conn:
+        conn.execute("CREATE VIEW customers AS SELECT * FROM webhook_tenants")
+        with pytest.raises(SchemaError, match="view customers depends on column node"):
+            migrate(url)
+        conn.execute("DROP VIEW customers")
+    assert migrate(url) == head_revision()
+
+
 def _pretend(conn: Connection[Any], found: str, serves_from: str = "0001") -> None:
     conn.execute(
         "UPDATE fencepost_schema_version SET version_num = %s, serves_from = %s",

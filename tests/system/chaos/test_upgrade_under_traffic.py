@@ -7,12 +7,15 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from datetime import timedelta
 from functools import partial
 
 import psycopg
 import pytest
 import requests
 
+from fencepost.errors import SchemaError
+from fencepost.store.schema import current_revision, head_revision, migrate
 from support.commands import Commands
 from support.dashboard import form_token, start, stop
 from support.host_app import as_login, run
@@ -142,6 +145,32 @@ def arrivals(receiver, target, agent=""):
     )
 
 
+def check_each_event_arrives(receiver, committed, accepted):
+    plain = {event for event in committed if event[1] % 2 == 0}
+    of_tenant = committed - plain | {("by.http", n) for n in accepted}
+    in_order = sorted(event for event in of_tenant if event[0] == "by.sql")
+    eventually(lambda: len(arrivals(receiver, "/ordered")) >= len(in_order))
+    eventually(lambda: set(arrivals(receiver, "/plain")) >= plain)
+    eventually(lambda: set(arrivals(receiver, "/tenants")) >= of_tenant)
+
+    assert arrivals(receiver, "/ordered") == in_order
+    assert set(arrivals(receiver, "/plain")) == plain
+    assert set(arrivals(receiver, "/tenants")) == of_tenant
+
+
+def migrate_all_but_the_last_step(url):
+    """The last step needs the tenants' table, which an open transaction has read."""
+
+    def give_up():
+        with pytest.raises(SchemaError, match="A transaction is blocking"):
+            migrate(url, patience=timedelta(0))
+        return int(current_revision(conn)) == int(head_revision()) - 1
+
+    with psycopg.connect(url, autocommit=True) as conn, psycopg.connect(url) as reader:
+        reader.execute("SELECT FROM webhook_tenants")
+        eventually(give_up)
+
+
 def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
     fresh_database, environ, tmp_path
 ):
@@ -176,6 +205,11 @@ def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
             traffic.goes_on("by.sql", "by.library")
             eventually(lambda: len(http.accepted) > 20 and arrivals(receiver, "/ordered"))
 
+            migrate_all_but_the_last_step(url)
+            goal, newest = len(http.accepted) + 20, traffic.committed["by.sql"][-1]
+            eventually(lambda: len(http.accepted) > goal)
+            eventually(lambda: arrivals(receiver, "/ordered")[-1][1] > newest)
+
             command_as(today, tmp_path / "migrate.log", "migrate")
 
             published_until_then = traffic.events()
@@ -189,17 +223,7 @@ def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
             eventually(lambda: len(http.accepted) > accepted_by_old + 20)
             traffic.goes_on("by.sql", "by.library")
 
-        committed = traffic.events()
-        plain = {event for event in committed if event[1] % 2 == 0}
-        of_tenant = committed - plain | {("by.http", n) for n in http.accepted}
-        in_order = sorted(event for event in of_tenant if event[0] == "by.sql")
-        eventually(lambda: len(arrivals(receiver, "/ordered")) >= len(in_order))
-        eventually(lambda: set(arrivals(receiver, "/plain")) >= plain)
-        eventually(lambda: set(arrivals(receiver, "/tenants")) >= of_tenant)
-
-        assert arrivals(receiver, "/ordered") == in_order
-        assert set(arrivals(receiver, "/plain")) == plain
-        assert set(arrivals(receiver, "/tenants")) == of_tenant
+        check_each_event_arrives(receiver, traffic.events(), http.accepted)
         sent_by_old = set(arrivals(receiver, "/plain", agent=PREVIOUS))
         assert sent_by_old
         assert sent_by_old <= published_until_then
