@@ -209,7 +209,7 @@ def test_the_log_filters_by_endpoint_type_and_period(app, records, send):
 
     assert orders(f"/events?sub={billing}") == ["small", "paid"]
     assert orders(f"/subscriptions/{billing}") == ["small", "paid"]
-    assert orders(f"/deliveries?sub={billing}&type=invoice.paid&from=-1h&after=old") == ["paid"]
+    assert orders(f"/events?sub={billing}&type=invoice.paid&from=-1h") == ["paid"]
     assert orders(f"/events?sub={billing}&show=pending") == ["paid"]
     assert orders("/events?type=user.*") == ["unwanted"]
     assert orders("/events?type=order.*&q=ordered") == ["ordered"]

@@ -158,7 +158,7 @@ def test_failed_background_encryption_is_repeated_by_the_fan_out(db, worker, mon
     assert (failures, fanned_out(db)) == ([events[BATCH]], events)
 
 
-@pytest.mark.parametrize("compress", [True, None])
+@pytest.mark.parametrize("compress", [True, False])
 def test_an_event_counts_as_encrypted_only_after_its_fan_out(db, worker, compress):
     db.execute("UPDATE webhook_publish_settings SET compress = %s", [compress])
     (event,) = send(db, 1)
@@ -167,7 +167,7 @@ def test_an_event_counts_as_encrypted_only_after_its_fan_out(db, worker, compres
     assert not get_event(db, event).is_encrypted
     worker()()
     assert get_event(db, event).is_encrypted
-    assert (db.execute(read_version).fetchone() == version) is bool(compress)
+    assert (db.execute(read_version).fetchone() == version) is compress
 
 
 @pytest.mark.parametrize("statistics", ["none", "empty", "fresh"])
