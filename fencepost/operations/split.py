@@ -84,6 +84,10 @@ def _connect_to_nodes(conn: Connection[Any], url: str, in_schema: str, stack: Ex
                 f"node {node.name} does not answer at {node.address}. Start it. If it is gone for"
                 f" good, run with 0.8.0: fencepost node remove {node.name} --lost\n{error}"
             ) from error
+        if not store.try_migration_lock(conns[node]):
+            raise SplitRefusedError(
+                f"node {node.name} is being split or migrated. Take one node at a time."
+            )
     return _Fleet(conns, {node: each for node, each in conns.items() if schema.is_fleet(each)})
 
 
@@ -95,17 +99,19 @@ def _split(fleet: _Fleet, settings: Settings, actor: str, echo: Callable[[str], 
     homes = dict.fromkeys(store.list_tenants_with_events(owner), fleet.owner.name)
     listed = store.read_homes(conn)
     homes = {tenant: home for tenant, home in (homes | listed).items() if home}
-    taken = [] if here.is_owner else list(_choose_sources(fleet, listed, settings))
-    given = list(_list_given_sources(fleet)) if here.is_owner else []
-    relayers = [*((source, here) for source in taken), *given]
+    relayers = dict(
+        _list_relayers(fleet) if here.is_owner else _choose_relayers(fleet, listed, settings)
+    )
     # Say it now, because a run that is repeated after the commit no longer knows.
     for line in _describe_split(fleet, homes, relayers):
         echo(line)
 
     def leave() -> None:
-        for source in taken:
-            store.copy_source(conn, owner, source)
-        store.delete_sources(conn, [source for source, _ in given])
+        for source, node in relayers.items():
+            if here.is_owner and node != here:
+                store.delete_source(conn, source)
+            elif node == here and not here.is_owner:
+                store.copy_source(conn, owner, source)
         foreign_homes = {tenant: home for tenant, home in homes.items() if home != here.name}
         store.leave_fleet(conn, fleet.owner, foreign_homes, actor=actor)
         store.drop_slots(conn, list(fleet.conns))
@@ -122,16 +128,7 @@ def _check_nodes(fleet: _Fleet) -> None:
                 " With 0.8.0, run: fencepost migrate --all-nodes"
             )
     for node, conn in fleet.members.items():
-        if store.has_running_programs(conn):
-            raise SplitRefusedError(
-                f"a worker or a dashboard is connected to node {node.name}. Stop them on all nodes."
-                " Behind a pooler, close its idle connections too."
-            )
-        if tenant := store.find_moving_tenant(conn):
-            raise SplitRefusedError(
-                f"the tenant {tenant!r} is being moved. With 0.8.0, finish that by the command"
-                " `fencepost tenant move` that `fencepost doctor` prints."
-            )
+        _check_is_at_rest(node, conn)
     if (owner := fleet.members.get(fleet.owner)) is None:
         return
     copies = {node: conn for node, conn in fleet.members.items() if not node.is_owner}
@@ -139,53 +136,67 @@ def _check_nodes(fleet: _Fleet) -> None:
         if store.is_lagging(conn, owner):
             raise SplitRefusedError(
                 f"node {node.name}'s copy of the configuration lags. With 0.8.0, run the workers"
-                " until `fencepost verify` passes. If the copy does not catch up, repair it:"
-                f" fencepost node add {node.name} URL"
+                f" for a minute. If that does not help, run: fencepost node add {node.name} URL"
             )
     if fleet.here.is_owner and copies:
         names = ", ".join(node.name for node in copies)
         raise SplitRefusedError(f"the owner is split last. First run this on: {names}")
 
 
-def _choose_sources(
-    fleet: _Fleet, homes: Mapping[str, str | None], settings: Settings
-) -> Iterator[StoredSource]:
-    """Yield the owner's sources whose tenants all live here. Refuse one that serves several nodes.
+def _check_is_at_rest(node: Node, conn: Connection[Any]) -> None:
+    if store.has_running_programs(conn):
+        raise SplitRefusedError(
+            f"a worker or a dashboard is connected to node {node.name}. Stop them on all nodes."
+            " Behind a pooler, close its idle connections too."
+        )
+    if tenant := store.find_moving_tenant(conn):
+        raise SplitRefusedError(
+            f"the tenant {tenant!r} is being moved. With 0.8.0, finish that by the command"
+            " `fencepost tenant move` that `fencepost doctor` prints."
+        )
+    if name := store.find_subscription_with_stray_deliveries(conn):
+        raise SplitRefusedError(
+            f"the subscription {name!r} has waiting deliveries or dead letters on node"
+            f" {node.name}, where its tenant does not live. With 0.8.0, send or discard them."
+        )
 
-    Rows without a tenant count for the owner, which has their earlier events.
+
+def _choose_relayers(
+    fleet: _Fleet, homes: Mapping[str, str | None], settings: Settings
+) -> Iterator[tuple[StoredSource, Node]]:
+    """Yield each source with the node of its tenants. Refuse one that serves several nodes.
+
+    The application may add rows between two runs, when it is too late to refuse. So the source's
+    oldest trace decides. A row without a listed tenant counts for the owner.
     """
     if (owner := fleet.members.get(fleet.owner)) is None:
         return
+    nodes = {node.name: node for node in fleet.conns}
     for source in store.list_sources(owner):
         tenants = [
             *store.list_tenants_of_refused_rows(owner, source),
             *_read_waiting_tenants(source, settings),
         ]
-        names = {homes.get(tenant or "", fleet.owner.name) for tenant in tenants}
-        names |= {
-            node.name
-            for node, conn in fleet.conns.items()
-            if store.has_relayed_events(conn, source)
-        }
-        served = [node for node in fleet.conns if node.name in names]
-        if served == [fleet.here]:
-            yield source
-        # Once a node has left, it is too late to refuse. The owner then keeps the foreign rows.
-        elif len(served) > 1 and fleet.members == fleet.conns:
+        served = [
+            *(node.name for node, c in fleet.conns.items() if store.has_relayed_events(c, source)),
+            *filter(None, (homes.get(tenant or "", fleet.owner.name) for tenant in tenants)),
+        ]
+        if len(set(served)) > 1 and fleet.members == fleet.conns:
             raise SplitRefusedError(
                 f"the source {source.name} has tenants of the nodes"
-                f" {' and '.join(node.name for node in served)}. With 0.8.0, bring them to one node"
-                " by `fencepost tenant move`. If it has rows without a tenant, that must be the"
-                " owner."
+                f" {' and '.join(sorted(set(served)))}. With 0.8.0, bring them to one node by"
+                " `fencepost tenant move`. If it has rows without a tenant, that must be the owner."
             )
+        yield source, nodes[served[0]] if served else fleet.owner
 
 
-def _list_given_sources(fleet: _Fleet) -> Iterator[tuple[StoredSource, Node]]:
-    """Yield the owner's sources that another node has taken, each with that node."""
-    own = {source.id for source in store.list_sources(fleet.conns[fleet.owner])}
-    for node, conn in fleet.conns.items():
-        if not node.is_owner:
-            yield from ((each, node) for each in store.list_sources(conn) if each.id in own)
+def _list_relayers(fleet: _Fleet) -> Iterator[tuple[StoredSource, Node]]:
+    """Yield each of the owner's sources with the node that has taken it, or else the owner."""
+    takers = {
+        source.id: node for node, conn in fleet.conns.items() for source in store.list_sources(conn)
+    }
+    for source in store.list_sources(fleet.conns[fleet.owner]):
+        yield source, takers[source.id]
 
 
 def _read_waiting_tenants(source: StoredSource, settings: Settings) -> list[str | None]:
@@ -210,18 +221,18 @@ def _read_waiting_tenants(source: StoredSource, settings: Settings) -> list[str 
 
 
 def _describe_split(
-    fleet: _Fleet, homes: Mapping[str, str], relayers: list[tuple[StoredSource, Node]]
+    fleet: _Fleet, homes: Mapping[str, str], relayers: Mapping[StoredSource, Node]
 ) -> Iterator[str]:
     for node in fleet.conns:
         yield f"These tenants live on node {node.name}, at {node.address}:"
         yield from sorted(f"  {tenant}" for tenant, home in homes.items() if home == node.name)
-        if node.is_owner:
-            yield "  (and any tenant that is not named here)"
     if others := [node.name for node in fleet.conns if not node.is_owner]:
         yield (
             f"For the tenants of {' and '.join(others)}, these need the address of that node's own"
             " dashboard or database: producers that use HTTP or `fencepost publish`, other calls of"
             " the API, and portal links. Producers in SQL or Python keep their address."
         )
-    for source, node in relayers:
-        yield f"The workers of node {node.name} relay the source {source.name} from now on."
+    for source, node in relayers.items():
+        yield (
+            f"Node {node.name} relays the source {source.name}, so its new tenants belong there."
+        )

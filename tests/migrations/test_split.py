@@ -6,8 +6,8 @@ from functools import partial
 import psycopg
 import pytest
 
-from fencepost.dashboard.app import create_app
 from fencepost.store.installation import split
+from fencepost.store.schema import MIGRATION_LOCK_KEY
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dumps import FLEET, NODES, Tunnel, restore_fleet
@@ -24,7 +24,9 @@ HISTORY = (
     "webhook_rollups",
 )  # fmt: skip
 CONFIGURATION = ("webhook_nodes", "webhook_tenants", "webhook_subscriptions", "webhook_sources")
-ADD_ROW = "INSERT INTO fencepost_outbox (event_type, payload, tenant) VALUES ('a.b', '{}', %s)"
+HOME_OF_ACME = "SELECT node FROM webhook_tenants WHERE id = 'acme'"
+ADD_ROW = """
+    INSERT INTO fencepost_outbox (event_type, payload, tenant) VALUES ('orders.new', '{}', %s)"""
 
 
 class Fleet:
@@ -57,6 +59,10 @@ def fleet(servers, environ):
         yield Fleet(restore_fleet(servers.start("all").server), environ, tunnel)
 
 
+def list_types(tunnel):
+    return [got.header("fencepost-event-type") for got in list(tunnel.requests)]
+
+
 def start_workers(stack, fleet, settings):
     for name in NODES:
         worker = Worker(settings(fleet.urls[name], **FLEET.settings(fleet.tunnel)))
@@ -82,21 +88,19 @@ def check_sends_what_waited(fleet, settings):
     assert fleet.sql("a", "SELECT subname FROM pg_subscription") == []
 
 
-def test_each_node_keeps_its_rows_and_serves_only_its_own_tenants(fleet, settings):
+def test_each_node_keeps_its_rows_and_serves_only_its_own_tenants(fleet, settings, make_app):
     history = fleet.rows(HISTORY)
 
     printed = [fleet.split(name).stdout for name in OWNER_LAST]
 
     assert fleet.rows(HISTORY) == history
     for text in printed:
-        assert "  acme\n  (and any tenant" in text
+        assert "dbname=a:\n  acme\nThese" in text
         assert "dbname=b:\n  globex\n" in text
         assert "dbname=c:\n  hooli\n  initech\n" in text
         assert "For the tenants of b and c, these need the address" in text
     for name in NODES:
-        client = create_app(
-            settings(fleet.urls[name], **FLEET.settings(fleet.tunnel))
-        ).test_client()
+        client = make_app(fleet.urls[name], **FLEET.settings(fleet.tunnel)).test_client()
         for tenant, home in FLEET.record["tenants"].items():
             check_tenant(fleet, client, name, tenant, is_at_home=home == name)
     check_sends_what_waited(fleet, settings)
@@ -170,6 +174,16 @@ def test_a_fleet_that_is_not_ready_is_refused_before_anything_changes(fleet):
         )
     )
 
+    with psycopg.connect(fleet.urls["c"]) as other_split:
+        other_split.execute("SELECT pg_advisory_xact_lock(%s)", (MIGRATION_LOCK_KEY,))
+        check_refused("b", "node c is being split", "one node at a time")
+
+    give = "UPDATE webhook_tenants SET node = {} WHERE id = 'acme'"
+    fleet.sql("a", give.format("'b'"))
+    check_refused("b", "waiting deliveries or dead letters on node a", "With 0.8.0")
+    fleet.sql("a", give.format("NULL"))
+    eventually(lambda: [fleet.sql(name, HOME_OF_ACME) for name in NODES] == [[None]] * 3)
+
     fleet.sql("a", "INSERT INTO webhook_moves (tenant, source, target) VALUES ('acme', 'a', 'c')")
     check_refused("b", "'acme' is being moved", "With 0.8.0", "fencepost tenant move")
     fleet.sql("a", "DELETE FROM webhook_moves")
@@ -202,18 +216,18 @@ def test_a_fleet_that_is_not_ready_is_refused_before_anything_changes(fleet):
 def test_a_source_goes_to_the_node_of_its_tenants_and_keeps_foreign_rows(fleet, settings):
     fleet.sql("a", "UPDATE webhook_events SET erased_at = now() WHERE relayed_at IS NOT NULL")
     fleet.sql("application", "DELETE FROM fencepost_outbox")
-    fleet.sql("application", ADD_ROW, "globex")
+    fleet.sql("application", ADD_ROW, "initech")
 
-    printed = [fleet.split(name).stdout for name in OWNER_LAST]
+    printed = [fleet.split("b").stdout]
+    fleet.sql("application", ADD_ROW, "acme")  # too late to refuse
+    printed += [fleet.split("c").stdout, fleet.split("a").stdout]
 
-    assert "The workers of node b relay the source billing" in printed[0]
-    assert "The workers of node b relay the source billing" in printed[-1]
-    assert [fleet.sql(name, "SELECT name FROM webhook_sources") for name in NODES] == [
-        [], ["billing"], [],
-    ]  # fmt: skip
-    fleet.sql("application", ADD_ROW, "acme")
+    for text in printed:
+        assert "Node c relays the source billing, so its new tenants belong there." in text
+    sources = [fleet.sql(name, "SELECT name FROM webhook_sources") for name in NODES]
+    assert sources == [[], [], ["billing"]]
     with ExitStack() as stack:
         start_workers(stack, fleet, settings)
-        eventually(lambda: fleet.sql("b", "SELECT 1 FROM webhook_events WHERE event_type = 'a.b'"))
         kept = "SELECT tenant FROM webhook_source_refusals WHERE sealed IS NOT NULL"
-        assert eventually(lambda: fleet.sql("b", kept)) == ["acme"]
+        assert eventually(lambda: fleet.sql("c", kept)) == ["acme"]
+        eventually(lambda: "orders.new" in list_types(fleet.tunnel))

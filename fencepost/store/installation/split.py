@@ -13,6 +13,7 @@ from fencepost.store.connections import connect_without_role, translate_database
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import SourceOutboxTable
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
+from fencepost.store.schema import MIGRATION_LOCK_KEY
 
 _SQL: Final = load_named_statements("installation/split.sql")
 _ADDRESS_OPTIONS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
@@ -64,6 +65,11 @@ def read_node(node: Node, own_url: str, schema: str) -> Iterator[Connection[Any]
         yield conn
 
 
+def try_migration_lock(conn: Connection[Any]) -> bool:
+    """Keep migrations and splits off a node while it is read. Return False if one runs there."""
+    return bool(fetch_value(conn, _SQL.try_migration_lock, {"key": MIGRATION_LOCK_KEY}))
+
+
 def has_running_programs(conn: Connection[Any]) -> bool:
     """Return whether a worker or a dashboard is connected to this node."""
     return bool(fetch_value(conn, _SQL.has_running_programs))
@@ -72,6 +78,11 @@ def has_running_programs(conn: Connection[Any]) -> bool:
 def find_moving_tenant(conn: Connection[Any]) -> str | None:
     """Return a tenant whose move to or from this node is unfinished."""
     return fetch_value(conn, _SQL.find_moving_tenant)
+
+
+def find_subscription_with_stray_deliveries(conn: Connection[Any]) -> str | None:
+    """Return a subscription of another node's tenant that has unsent deliveries on this node."""
+    return fetch_value(conn, _SQL.find_subscription_with_stray_deliveries)
 
 
 def is_lagging(conn: Connection[Any], owner: Connection[Any]) -> bool:
@@ -114,7 +125,7 @@ def list_tenants_of_refused_rows(owner: Connection[Any], source: StoredSource) -
 
 
 def list_tenants_of_waiting_rows(outbox: SourceOutboxTable) -> list[str | None]:
-    """Return the tenants of a source's rows that are not relayed yet. None stands for no tenant."""
+    """Return the tenants of a source's waiting rows, oldest first. None stands for no tenant."""
     return [tenant for (tenant,) in outbox.run_statement(_SQL.list_tenants_of_waiting_rows)]
 
 
@@ -130,9 +141,9 @@ def copy_source(conn: Connection[Any], owner: Connection[Any], source: StoredSou
                 writer.write(rows)
 
 
-def delete_sources(owner: Connection[Any], sources: Sequence[StoredSource]) -> None:
-    """Delete the sources that other nodes have taken."""
-    owner.execute(_SQL.delete_sources, {"ids": [source.id for source in sources]})
+def delete_source(owner: Connection[Any], source: StoredSource) -> None:
+    """Delete a source that another node has taken."""
+    owner.execute(_SQL.delete_source, {"id": source.id})
 
 
 def drop_slots(owner: Connection[Any], nodes: Sequence[Node]) -> None:

@@ -9,6 +9,9 @@ SELECT n.name, n.id, n.address, n.is_owner, n.name = (SELECT t.name FROM webhook
 SELECT set_config('search_path', quote_ident(%(schema)s) || ', pg_temp', true),
        set_config('statement_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '0', true)
 
+-- name: try_migration_lock
+SELECT pg_try_advisory_xact_lock(%(key)s)
+
 -- name: has_running_programs
 SELECT EXISTS (SELECT FROM pg_stat_activity
                 WHERE datname = current_database() AND application_name ~ '^fencepost (worker|web)')
@@ -18,6 +21,17 @@ SELECT tenant FROM webhook_moves
 UNION ALL SELECT tenant FROM webhook_parcels
 UNION ALL SELECT tenant FROM webhook_residents WHERE state IN ('arriving', 'leaving')
 LIMIT 1
+
+-- name: find_subscription_with_stray_deliveries
+-- A subscription that was given to a tenant of another node has left its earlier deliveries here.
+SELECT s.name
+  FROM webhook_subscriptions s JOIN webhook_tenants t ON t.id = s.tenant
+ WHERE s.removed_at IS NULL
+   AND coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) <> (SELECT h.name FROM webhook_this_node h)
+   AND EXISTS (SELECT FROM webhook_deliveries d
+                WHERE d.subscription_id = s.id
+                  AND (d.next_attempt_at IS NOT NULL OR d.dead_at IS NOT NULL AND d.discarded_at IS NULL))
+ LIMIT 1
 
 -- name: has_missed_events
 -- Whether a subscription arrived late, and still lacks the deliveries that it missed.
@@ -68,10 +82,10 @@ SELECT DISTINCT tenant FROM webhook_source_refusals WHERE source_id = %(id)s AND
 
 -- name: list_tenants_of_waiting_rows
 -- This runs on a source.
-SELECT DISTINCT tenant::text FROM {table} WHERE {is_unrelayed}
+SELECT tenant::text FROM {table} WHERE {is_unrelayed} GROUP BY 1 ORDER BY min(id)
 
--- name: delete_sources
-DELETE FROM webhook_sources WHERE id = ANY (%(ids)s)
+-- name: delete_source
+DELETE FROM webhook_sources WHERE id = %(id)s
 
 -- name: drop_slots
 SELECT pg_drop_replication_slot(s.slot_name)
