@@ -12,7 +12,7 @@ void main(String[] args) throws Exception {
 
   var made = subscriptions.createSubscription(
       new NewSubscription().name("made").url(URI.create("https://example.com/in")).tenant("acme")
-          .eventTypes(List.of("invoice.*")).maxInFlight(3), null, null);
+          .eventTypes(List.of("invoice.*")).maxInFlight(3), null);
   subscriptions.updateSubscription(made.getId(), new SubscriptionChange().userAgent("Changed/1"));
   new IngestApi(client).publishEvent("invoice.paid", Map.of("invoice", 7), null, null, "acme", "paid-7", null, null);
 
@@ -27,16 +27,16 @@ void main(String[] args) throws Exception {
   IO.println("listed " + listed.size());
 
   try {
-    subscriptions.createSubscription(new NewSubscription().name("bad").url(URI.create("ftp://example.com")), null, null);
+    subscriptions.createSubscription(new NewSubscription().name("bad").url(URI.create("ftp://example.com")), null);
   } catch (ApiException error) {
     var problem = Problem.fromJson(error.getResponseBody());
     IO.println("refused " + problem.getCode() + " " + problem.getField());
   }
 
   deliveries.readTimeline(listed.get(0).getId());
-  deliveries.replayDelivery(listed.get(0).getId(), null, null, new Reason());
+  deliveries.replayDelivery(listed.get(0).getId(), null, new Reason());
   var filter = new DeliveryFilter().addSubItem(UUID.fromString(args[2])).from("-1h");
-  var draft = replays.draftReplay(new ReplayDraft().filter(filter), null, null);
+  var draft = replays.draftReplay(new ReplayDraft().filter(filter), null);
   var started = replays.startReplay(draft.getId(), new ReplayStart().confirm(draft.getEligible()).reason("fixed"));
   IO.println("replaying " + started.getEligible());
   client.getHttpClient().connectionPool().evictAll();
