@@ -270,7 +270,8 @@ def _explain_migration_errors(conn: Connection[Any], schema: str) -> Iterator[No
     except ddl.TableLockedError as error:
         raise SchemaError(
             "A transaction is blocking the migration; find it in pg_stat_activity by"
-            " its xact_start, end it, and run `fencepost migrate` again."
+            " its xact_start, end it, and run `fencepost migrate` again. If your transactions take"
+            " a second or more and always overlap, pause them for a moment."
         ) from error
     except psycopg.errors.DependentObjectsStillExist as error:
         raise SchemaError(

@@ -7,7 +7,9 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
+from itertools import cycle
 from typing import Any, Final
 
 from psycopg import Connection, errors
@@ -20,6 +22,13 @@ LOCK_TIMEOUT: Final = "100ms"
 TOTAL_LOCK_RETRY_TIME: Final = timedelta(minutes=1)
 
 _RETRY_DELAY_SECONDS: Final = 1.0
+_LOCK_TIMEOUTS_OF_ATTEMPTS: Final = (*[LOCK_TIMEOUT] * 4, "900ms")
+"""Every fifth attempt outlasts transactions that overlap, and so never leave a table free.
+
+It still gives up before PostgreSQL looks for a deadlock, and could abort the application's side.
+"""
+_lock_timeout: Final = ContextVar("lock_timeout", default=LOCK_TIMEOUT)
+_IDLE_TIMEOUT: Final = "10s"
 _LOCK_CONFLICT_ERRORS: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
 _SQL: Final = load_named_statements("installation/objects.sql")
 
@@ -34,9 +43,13 @@ class TableLockedError(ConflictError):
         )
 
 
-def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None:
-    """Set the lock timeout of the current transaction."""
-    conn.execute("SELECT set_config('lock_timeout', %s, true)", (timeout,))
+def limit_lock_waits(conn: Connection[Any], timeout: str | None = None) -> None:
+    """Limit how long this transaction waits for locks, and keeps them if its program freezes."""
+    conn.execute(
+        "SELECT set_config('lock_timeout', %s, true),"
+        " set_config('idle_in_transaction_session_timeout', %s, true)",
+        (timeout or _lock_timeout.get(), _IDLE_TIMEOUT),
+    )
 
 
 def run_transaction_with_retries[ResultT](
@@ -57,9 +70,11 @@ def retry_on_lock_timeout[ResultT](
 ) -> ResultT:
     """Retry ``attempt`` after lock timeouts, and raise TableLockedError after ``patience``."""
     deadline = None
+    timeouts = cycle(_LOCK_TIMEOUTS_OF_ATTEMPTS)
     while True:
         try:
-            return attempt()
+            with _lock_timeout.set(next(timeouts)):
+                return attempt()
         except _LOCK_CONFLICT_ERRORS as error:
             # Start the clock at the first lock timeout: an index build before it may take minutes.
             if deadline is None:

@@ -1,5 +1,6 @@
 """VACUUM, REINDEX, migrations and retention run while the application publishes."""
 
+import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -94,6 +95,43 @@ def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
             assert list_partitions(conn)
             eventually(lambda: migrate(url) and not list_partitions(conn))
         guest.command(url, "verify", **chosen)
+
+
+def test_an_upgrade_gets_past_publishing_transactions_that_always_overlap(empty_url):
+    Dump("0.8.0").restore(empty_url)
+    run(empty_url, INVOICES)
+    is_migrated = threading.Event()
+
+    def keep_paying(seconds):
+        with psycopg.connect(empty_url) as conn:
+            while not is_migrated.is_set():
+                conn.execute(PAY, (uuid.uuid4(),))
+                is_migrated.wait(seconds)  # the rest of a slow request
+                conn.commit()
+
+    with ThreadPoolExecutor(8) as pool:
+        payers = [pool.submit(keep_paying, 0.3 + n / 50) for n in range(8)]
+        try:
+            eventually(lambda: len(run(empty_url, "SELECT id FROM invoices")) > 16)
+            assert migrate(empty_url) == head_revision()
+        finally:
+            is_migrated.set()
+    for payer in payers:
+        payer.result()
+
+
+def test_a_frozen_migration_loses_its_locks(url, monkeypatch):
+    monkeypatch.setattr(ddl, "_IDLE_TIMEOUT", "100ms")
+
+    def lock_and_freeze():
+        conn.execute("LOCK webhook_tenants")
+        run(url, PAY, uuid.uuid4())
+
+    with (
+        psycopg.connect(url, autocommit=True) as conn,
+        pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout),
+    ):
+        ddl.run_transaction_with_retries(conn, lock_and_freeze)
 
 
 @pytest.mark.release
