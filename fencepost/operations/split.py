@@ -99,9 +99,7 @@ def _split(fleet: _Fleet, settings: Settings, actor: str, echo: Callable[[str], 
     homes = dict.fromkeys(store.list_tenants_with_events(owner), fleet.owner.name)
     listed = store.read_homes(conn)
     homes = {tenant: home for tenant, home in (homes | listed).items() if home}
-    relayers = dict(
-        _list_relayers(fleet) if here.is_owner else _choose_relayers(fleet, listed, settings)
-    )
+    relayers = dict(_choose_relayers(fleet, listed, settings))
     # Say it now, because a run that is repeated after the commit no longer knows.
     for line in _describe_split(fleet, homes, relayers):
         echo(line)
@@ -164,39 +162,48 @@ def _check_is_at_rest(node: Node, conn: Connection[Any]) -> None:
 def _choose_relayers(
     fleet: _Fleet, homes: Mapping[str, str | None], settings: Settings
 ) -> Iterator[tuple[StoredSource, Node]]:
-    """Yield each source with the node of its tenants. Refuse one that serves several nodes.
+    """Yield each of the owner's sources with the node that relays it after the split."""
+    if (owner := fleet.members.get(fleet.owner)) is None:
+        return
+    # The owner is listed first, so a node that has taken a source replaces it here.
+    holders = {
+        source.id: node for node, conn in fleet.conns.items() for source in store.list_sources(conn)
+    }
+    candidates = {node.name: node for node in fleet.members}
+    for source in store.list_sources(owner):
+        relayer = holders[source.id]
+        if relayer.is_owner and not fleet.here.is_owner:
+            relayer = candidates.get(_find_home(source, fleet, homes, settings), relayer)
+        yield source, relayer
+
+
+def _find_home(
+    source: StoredSource, fleet: _Fleet, homes: Mapping[str, str | None], settings: Settings
+) -> str:
+    """Return the name of the node where a source's tenants live, or refuse if there are several.
 
     The application may add rows between two runs, when it is too late to refuse. So the source's
     oldest trace decides. A row without a listed tenant counts for the owner.
     """
-    if (owner := fleet.members.get(fleet.owner)) is None:
-        return
-    nodes = {node.name: node for node in fleet.conns}
-    for source in store.list_sources(owner):
-        tenants = [
-            *store.list_tenants_of_refused_rows(owner, source),
-            *_read_waiting_tenants(source, settings),
-        ]
-        served = [
-            *(node.name for node, c in fleet.conns.items() if store.has_relayed_events(c, source)),
-            *filter(None, (homes.get(tenant or "", fleet.owner.name) for tenant in tenants)),
-        ]
-        if len(set(served)) > 1 and fleet.members == fleet.conns:
-            raise SplitRefusedError(
-                f"the source {source.name} has tenants of the nodes"
-                f" {' and '.join(sorted(set(served)))}. With 0.8.0, bring them to one node by"
-                " `fencepost tenant move`. If it has rows without a tenant, that must be the owner."
-            )
-        yield source, nodes[served[0]] if served else fleet.owner
-
-
-def _list_relayers(fleet: _Fleet) -> Iterator[tuple[StoredSource, Node]]:
-    """Yield each of the owner's sources with the node that has taken it, or else the owner."""
-    takers = {
-        source.id: node for node, conn in fleet.conns.items() for source in store.list_sources(conn)
-    }
-    for source in store.list_sources(fleet.conns[fleet.owner]):
-        yield source, takers[source.id]
+    tenants = [
+        *store.list_tenants_of_refused_rows(fleet.conns[fleet.owner], source),
+        *_read_waiting_tenants(source, settings),
+    ]
+    names = [
+        *(
+            node.name
+            for node, conn in fleet.conns.items()
+            if store.has_relayed_events(conn, source)
+        ),
+        *filter(None, (homes.get(tenant or "", fleet.owner.name) for tenant in tenants)),
+    ]
+    if len(set(names)) > 1 and fleet.members == fleet.conns:
+        raise SplitRefusedError(
+            f"the source {source.name} has tenants of the nodes {' and '.join(sorted(set(names)))}."
+            " With 0.8.0, bring them to one node by `fencepost tenant move`. If it has rows without"
+            " a tenant, that must be the owner."
+        )
+    return next(iter(names), fleet.owner.name)
 
 
 def _read_waiting_tenants(source: StoredSource, settings: Settings) -> list[str | None]:

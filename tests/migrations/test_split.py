@@ -90,10 +90,12 @@ def check_sends_what_waited(fleet, settings):
 
 def test_each_node_keeps_its_rows_and_serves_only_its_own_tenants(fleet, settings, make_app):
     history = fleet.rows(HISTORY)
+    fleet.sql("a", "INSERT INTO webhook_answers VALUES ('', 'key', 'a secret', now())")
 
     printed = [fleet.split(name).stdout for name in OWNER_LAST]
 
     assert fleet.rows(HISTORY) == history
+    assert set(fleet.sql("a", "SELECT answer FROM webhook_answers WHERE tenant = ''")) == {None}
     for text in printed:
         assert "dbname=a:\n  acme\nThese" in text
         assert "dbname=b:\n  globex\n" in text
@@ -231,3 +233,15 @@ def test_a_source_goes_to_the_node_of_its_tenants_and_keeps_foreign_rows(fleet, 
         kept = "SELECT tenant FROM webhook_source_refusals WHERE sealed IS NOT NULL"
         assert eventually(lambda: fleet.sql("c", kept)) == ["acme"]
         eventually(lambda: "orders.new" in list_types(fleet.tunnel))
+
+
+def test_every_run_names_the_owner_for_a_source_that_had_no_trace(fleet):
+    fleet.sql("a", "UPDATE webhook_events SET erased_at = now() WHERE relayed_at IS NOT NULL")
+    fleet.sql("application", "DELETE FROM fencepost_outbox")
+
+    printed = [fleet.split("b").stdout]
+    fleet.sql("application", ADD_ROW, "globex")  # its node has left
+    printed += [fleet.split("c").stdout, fleet.split("a").stdout]
+
+    assert ["Node a relays the source billing" in text for text in printed] == [True] * 3
+    assert fleet.sql("a", "SELECT name FROM webhook_sources") == ["billing"]

@@ -124,6 +124,8 @@ UPDATE webhook_subscriptions s
   FROM foreign_tenants f WHERE s.tenant = f.id;
 DELETE FROM webhook_signing_secrets k USING webhook_subscriptions s, foreign_tenants f
  WHERE k.subscription_id = s.id AND s.tenant = f.id;
+-- The API's stored responses are encrypted, so any of them may hold such a URL or secret. Their keys stay taken.
+UPDATE webhook_answers SET answer = NULL WHERE tenant = '' AND EXISTS (SELECT FROM foreign_tenants);
 DELETE FROM webhook_tenant_sessions s USING foreign_tenants f WHERE s.tenant = f.id;
 UPDATE webhook_tenant_tokens k SET revoked_at = fencepost_now() FROM foreign_tenants f WHERE k.tenant = f.id AND k.revoked_at IS NULL;
 
