@@ -1,9 +1,10 @@
 """Keeps an application's Alembic from dropping Fencepost's tables."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import MetaData
+if TYPE_CHECKING:
+    from sqlalchemy import MetaData
 
 __all__ = ["without_fencepost"]
 
@@ -12,7 +13,9 @@ _TABLE_PREFIXES: Final = ("webhook_", "fencepost_")
 
 
 def without_fencepost(
-    metadata: MetaData | Sequence[MetaData], *, default_schema: str = "public"
+    metadata: "MetaData | Sequence[MetaData]",  # noqa: UP037 - inspect.signature would evaluate it
+    *,
+    default_schema: str = "public",
 ) -> Callable[[str | None, str, Mapping[Any, str | None]], bool]:
     """Return an ``include_name`` that hides ``webhook_*`` and ``fencepost_*``, unless yours.
 
