@@ -6,7 +6,7 @@ Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import the
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
@@ -105,7 +105,7 @@ def migrate(
             is_new = current is None or bool(fetch_value(conn, _SQL.is_being_installed))
             if current != head_revision():
                 in_use = objects.list_installed_objects(conn, schema, current) if current else []
-                _run_pending_migrations(url, schema, patience, in_use, is_new=is_new)
+                _run_pending_migrations(url, schema, patience, set(in_use), is_new=is_new)
             _write_revision_to_pg_catalog(conn, patience)
             repairs.restore_seed_rows_and_triggers(conn, patience)
             if is_new:
@@ -355,7 +355,7 @@ def _run_pending_migrations(
     url: str,
     schema: str,
     patience: timedelta,
-    in_use: Sequence[objects.SchemaObject],
+    in_use: Collection[objects.SchemaObject],
     *,
     is_new: bool,
 ) -> None:

@@ -7,7 +7,7 @@ to other roles stays, and is reported.
 import re
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
@@ -110,7 +110,7 @@ def restore_object_ownership(
 
 
 def restore_grants(
-    conn: Connection[Any], objects: Sequence[SchemaObject], *, spared: Sequence[SchemaObject] = ()
+    conn: Connection[Any], objects: Sequence[SchemaObject], *, spared: Collection[SchemaObject] = ()
 ) -> int:
     """Make the grants match ``grants.toml`` and return how many differed. This locks no table.
 
