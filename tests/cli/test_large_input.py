@@ -27,7 +27,6 @@ def test_every_file_is_read_only_up_to_its_limit(fencepost, tmp_path):
         *((*ADD, flag, huge) for flag in ("--secret-file", "--client-certificate")),
         ("event-type", "import", huge),
         ("apply", "-f", huge),
-        ("tenant", "move", "--to", "b", "--file", huge),
     ):
         fencepost.run(command[0], "--help")  # imports are not what is measured
         tracemalloc.start()

@@ -11,6 +11,7 @@ from fencepost.producer import Producer
 from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history.events import read_decrypted_payload
+from fencepost.store.rows import read_database_time
 from fencepost.store.schema import migrate
 from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -185,7 +186,12 @@ def test_notices_not_yet_mailed_by_0_4_0_are_queued(old, has_mail_server):
 
 @of("0.6.0")
 def test_an_upgrade_from_0_6_0_mails_only_the_dead_letters_that_come_after_it(old, settings):
-    """The dump's endpoint for acme already has dead letters."""
+    """The dump's endpoint for acme already has dead letters, and has failed for a minute.
+
+    The upgrade follows at once, because after ten minutes the customer would be told of all that.
+    """
+    age = (read_database_time(old.conn) - old.dumped_at).total_seconds()
+    pass_time(old.conn, 60 - age)
     migrate(old.url)
     smtp = {"smtp_url": f"smtp://127.0.0.1:{free_port()}", "mail_from": "hooks@shop.test"}
 
@@ -207,7 +213,7 @@ def test_an_upgrade_from_0_6_0_mails_only_the_dead_letters_that_come_after_it(ol
             wait_for(f"{acme} event_type = 'orders.new' HAVING count(dead_at) = 10")
             publish(1, b"{}")
             wait_for(f"{acme} event_type = 'orders.new' AND current_state = 'DELIVERED'")
-        pass_time(old.conn, 3600)
+        pass_time(old.conn, 3600 - age)
         with WorkerThread(Worker(chosen)):
             wait_for(
                 "webhook_incidents i JOIN webhook_subscriptions s ON s.id = i.subscription_id"

@@ -59,7 +59,7 @@ class Application:
         """Wait for a few more commits."""
         goal = self.commits + 3
         eventually(lambda: self._errors or self.commits >= goal)
-        assert self._errors == []
+        assert self._errors == [], self._errors
 
     def _run(self):
         while not self._stop.wait(0.05):

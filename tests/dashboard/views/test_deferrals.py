@@ -84,6 +84,8 @@ def read(request, shop, make_app, endpoint_keyring):
             client.set_cookie("fencepost_session", records.user("ann", "operator"))
 
     def get(path):
+        if request.param and path == "/deliveries":
+            path = "/events"  # the portal's list
         response = client.get(request.param + path, follow_redirects=True)
         assert response.status_code == 200
         if request.param:

@@ -89,7 +89,7 @@ def test_discard_waits_for_requests_in_flight_and_discards_the_failures(receiver
         simulation.answer(0, reply)
     simulation.work(worker)
     simulation.finish_bulk_actions()
-    discard = ops.bulk.get_merged_action(ctx, Discard, discard.id)
+    discard = ops.bulk.get_action(ctx, Discard, discard.id)
     assert (discard.state, discard.discarded, discard.skipped) == ("DONE", 1, 1)
 
 
