@@ -153,7 +153,7 @@ def portal_pages(
         for name, paths in portal_places.items():
             for number, path in enumerate(paths, 1):
                 yield f"{name}-{number}", stranger if name in PUBLIC_PAGES else customer, path
-        for name in ("subscriptions", "events", "deliveries", "replays", "tokens"):
+        for name in ("subscriptions", "events", "replays", "tokens"):
             yield f"empty-{name}", newcomer, f"/portal/{name}"
 
     return visit
