@@ -39,7 +39,7 @@ HEAVY_EXPRESSIONS = {
 }
 NUMBERS = str(list(range(60)))
 SLOW_TO_SAVE = f"{NUMBERS}.all(a, {NUMBERS}.all(b, {NUMBERS}.all(c, {NUMBERS}.all(d, a + d >= 0))))"
-PORTAL_PAGES = ("subscriptions", "deliveries", "docs")
+PORTAL_PAGES = ("subscriptions", "events", "docs")
 API_PAGES = ("subscriptions", "deliveries")
 IS_IDLE = """
 SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS (SELECT FROM webhook_tenant_outbox)

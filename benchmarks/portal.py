@@ -11,9 +11,9 @@ URLS = (
 )  # fmt: skip
 PAGES = (
     "subscriptions", "subscriptions/new", "subscriptions/{sub}", "subscriptions/{sub}/edit",
-    "subscriptions/{sub}/confirm/pause", "subscriptions/{sub}/backfill", "{test}", "deliveries",
-    "deliveries?from=-30d&status=failed", "deliveries?from=-30d&status=pending",
-    "deliveries?from=-30d&type=none", "deliveries?sub={sub}", "deliveries?q=4711",
+    "subscriptions/{sub}/confirm/pause", "replays/new?sub={sub}&choose=unsent", "{test}",
+    "events?from=-30d&show=failed", "events?from=-30d&show=pending",
+    "events?from=-30d&type=none", "events?sub={sub}",
     "deliveries/{delivery}", "deliveries/{delivery}/payload", "deliveries/{delivery}/attempts/1",
     "deliveries/{delivery}/confirm/replay", "replays", "replays/new", "replays/{replay}", "docs",
     "events", "events?show=failed", "events?show=retrying", "events?q=4711", "events/{event}",
