@@ -6,12 +6,12 @@ and their views, for catalog changes.
 
 from fencepost.store.schema import execute_in_views, execute_sql
 
-revision = "0136"
-down_revision = "0135"
+revision = "0144"
+down_revision = "0143"
 
 
 def upgrade() -> None:
     """The functions come first, because replacing them blocks nobody."""
-    execute_sql("0136_functions.sql", "0136_fleet.sql")
-    execute_in_views("0136_views.sql")
-    execute_sql("0136_shut_out.sql")
+    execute_sql("0144_functions.sql", "0144_fleet.sql")
+    execute_in_views("0144_views.sql")
+    execute_sql("0144_shut_out.sql")

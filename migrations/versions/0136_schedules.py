@@ -1,0 +1,8 @@
+"""Reserved."""
+
+revision = "0136"
+down_revision = "0135"
+
+
+def upgrade() -> None:
+    """Nothing yet."""

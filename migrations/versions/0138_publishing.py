@@ -1,0 +1,8 @@
+"""Reserved."""
+
+revision = "0138"
+down_revision = "0137"
+
+
+def upgrade() -> None:
+    """Nothing yet."""
