@@ -48,7 +48,7 @@ def measure_backlog(
                 _SQL.insert_quiet_tenant_event, {"body": plan.event_payload(len(published_at))}
             )
             published_at.append(now)
-        return not fetch_value(source, _SQL.is_row_in_source_outbox, {"id": id_})
+        return not fetch_value(source, _SQL.is_row_waiting_in_source, {"id": id_})
 
     with (
         recording_receiver(is_down=False) as receiver,

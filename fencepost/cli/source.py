@@ -27,7 +27,12 @@ from fencepost.files import read_all_within_limit
 from fencepost.operations.configuration.reading import read_referenced_file
 from fencepost.operations.context import OperationContext
 from fencepost.relay.rows import RefusalCode
-from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, SourceState
+from fencepost.relay.sources import (
+    DEFAULT_ROW_RETENTION_SECONDS,
+    MAX_ROW_RETENTION_SECONDS,
+    SourceSettings,
+    SourceState,
+)
 from fencepost.settings import values
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import convert
@@ -54,7 +59,7 @@ _source_settings_options = combine_options(
         "--keep-seconds",
         type=click.IntRange(0, MAX_ROW_RETENTION_SECONDS),
         help="Keep relayed rows this long, so that a failover of Fencepost's database loses"
-        " no event. A new source has 0.",
+        f" no event. A new source has {DEFAULT_ROW_RETENTION_SECONDS}.",
     ),
     click.option("--no-check", is_flag=True, help="Do not inspect the table from this machine."),
 )
@@ -89,7 +94,7 @@ def sql(schema: str | None) -> None:
     "add",
     examples=(
         f"fencepost source add billing {_EXAMPLE_DATABASE_URL}",
-        "fencepost source add billing --url-file /run/secrets/billing --keep-seconds 600",
+        "fencepost source add billing --url-file /run/secrets/billing",
     ),
 )
 @_SOURCE_NAME_ARGUMENT
@@ -116,7 +121,7 @@ def add(
     click.echo(f"Added source {source.name}. Workers relay its rows from {source.address}.")
 
 
-@source_command.command("edit", examples=("fencepost source edit billing --keep-seconds 600",))
+@source_command.command("edit", examples=("fencepost source edit billing --keep-seconds 7200",))
 @_SOURCE_NAME_ARGUMENT
 @click.option("--url", help="The new URL.")
 @_source_settings_options

@@ -14,7 +14,13 @@ from fencepost.errors import ConflictError, FencepostError, InvalidInputError
 from fencepost.operations.context import OperationContext
 from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
-from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
+from fencepost.relay.sources import (
+    DEFAULT_ROW_RETENTION_SECONDS,
+    Source,
+    SourceSettings,
+    check_row_retention,
+    check_source_name,
+)
 from fencepost.settings import values
 from fencepost.settings.database_url import parse_database_url
 from fencepost.store.relay import readers, refusals, sources
@@ -39,13 +45,16 @@ class Inspection(NamedTuple):
 
 def parse_source_spec(fields: Mapping[str, Any]) -> SourceSettings:
     """Validate a source's settings, using defaults for None. Raises InvalidInputError."""
+    keep_seconds = fields.get("keep_seconds")
+    if keep_seconds is None:
+        keep_seconds = DEFAULT_ROW_RETENTION_SECONDS
     return SourceSettings(
         name=check_source_name(fields.get("name")),
         url=_parse_source_field("url", parse_database_url, fields.get("url") or ""),
         schema=_parse_source_field(
             "schema", values.parse_schema_name, fields.get("schema") or "public"
         ),
-        keep_seconds=check_row_retention(fields.get("keep_seconds") or 0),
+        keep_seconds=check_row_retention(keep_seconds),
     )
 
 

@@ -12,6 +12,9 @@ from fencepost.errors import InvalidInputError
 from fencepost.relay.readers import SHARED_TABLE_PROBLEM
 from fencepost.text import format_duration
 
+DEFAULT_ROW_RETENTION_SECONDS: Final = 3600
+"""How long a source keeps relayed rows, so that events that our database loses are made again."""
+
 MAX_ROW_RETENTION_SECONDS: Final = 86_400
 """The longest that a source may keep relayed rows, which equals the shortest event retention.
 
@@ -52,7 +55,7 @@ class SourceSettings:
     name: str
     url: str = field(repr=False)
     schema: str = "public"
-    keep_seconds: int = 0
+    keep_seconds: int = DEFAULT_ROW_RETENTION_SECONDS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -184,8 +184,8 @@ DELETE FROM webhook_sources;
 -- name: read_last_inserted_id
 SELECT lastval();
 
--- name: is_row_in_source_outbox
-SELECT true FROM fencepost_outbox WHERE id = %(id)s;
+-- name: is_row_waiting_in_source
+SELECT true FROM fencepost_outbox WHERE id = %(id)s AND relayed_at IS NULL;
 
 -- name: has_waiting_events
 SELECT EXISTS (SELECT FROM webhook_outboxes);

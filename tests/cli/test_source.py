@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from support.commands import findings, make_healthy
+from support.factories import pass_time
 from support.relay import Application, Relaying
 
 
@@ -63,6 +64,25 @@ def test_bad_input_is_explained(fencepost, arguments, said):
     result = fencepost.run("source", "add", *arguments, "--no-check", status=2, one_line=False)
     assert said in result.stderr
     assert "hunter2" not in result.stderr
+
+
+def test_a_source_keeps_relayed_rows_for_an_hour(fencepost, app, ours, records):
+    fencepost.run("source", "add", "billing", app.url)
+    relay, id_ = ours.relay(), app.insert()
+    ours.tidy(relay)
+    pass_time(records.conn, 3500)
+    ours.report(relay)
+    ours.tidy(relay)
+    assert (ours.event_ids(), app.count("relayed_at IS NOT NULL")) == ([id_], 1)
+    pass_time(records.conn, 3601)
+    ours.tidy(relay)
+    assert (ours.event_ids(), app.count()) == ([id_], 0)
+
+
+def test_keeping_no_rows_takes_an_explicit_value_that_is_exported(fencepost, app):
+    fencepost.run("source", "add", "billing", app.url, "--keep-seconds", 0)
+    fencepost.run("source", "edit", "billing", "--schema", "public")
+    assert yaml.safe_load(fencepost.run("export").stdout)["sources"][0]["keep_seconds"] == 0
 
 
 def test_a_source_is_edited_paused_resumed_and_removed(fencepost, app):
@@ -143,7 +163,7 @@ def test_apply_adds_changes_and_prunes_sources(fencepost, app, ours, tmp_path):
     assert "1 unchanged" in apply([entry])
     exported = yaml.safe_load(fencepost.run("export").stdout)["sources"]
     changed = apply([exported[0] | {"keep_seconds": 60, "paused": False}])
-    assert "keep_seconds: 0 -> 60" in changed
+    assert "keep_seconds: 3600 -> 60" in changed
     id_ = app.insert()
     ours.drain(ours.relay())
     assert ours.event_ids() == [id_]

@@ -100,7 +100,7 @@ def test_moving_from_one_database_to_two_loses_no_event_under_load(
                     published = {*by_function.ids, *by_insert.ids}
                     eventually(lambda: len(_ids_at(receiver)) >= len(published), within=60)
         assert _ids_at(receiver) == published
-        assert app.count() == 0
+        assert app.count("relayed_at IS NULL") == 0
     with psycopg.connect(new.superuser_url()) as conn:
         events = conn.execute(f"SELECT id::text FROM {schema}.webhook_events")
         assert {id_ for (id_,) in events} == published

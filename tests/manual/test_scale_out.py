@@ -169,7 +169,7 @@ class Company:
             customer.stop()
         flows = [(each, tenant) for each in self.customers for tenant in (each.tenant, None)]
         eventually(lambda: all({*self.arrived(c, to)} >= {*c.committed} for c, to in flows))
-        eventually(lambda: self._app.count() == 0)
+        eventually(lambda: self._app.count("relayed_at IS NULL") == 0)
 
 
 @pytest.fixture
@@ -210,7 +210,7 @@ def test_cells_are_added_under_traffic_and_a_killed_worker_loses_and_reorders_no
 
     company.kill_worker_during_a_request("cell2-globex")
     company.wait_for_more("cell1")
-    eventually(lambda: app.count("tenant = 'cell2-globex'"))
+    eventually(lambda: app.count("tenant = 'cell2-globex' AND relayed_at IS NULL"))
     company.start_worker("cell2")
 
     with pytest.raises(psycopg.errors.CheckViolation) as refusal:

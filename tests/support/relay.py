@@ -131,9 +131,10 @@ class Relaying:
         self._conn = self._stack.enter_context(connect(self.url, role="dashboard"))
         return self._conn
 
-    def add(self, url, name="billing", **settings):
+    def add(self, url, name="billing", *, keep_seconds=0, **settings):
+        """Add a source. Unless it is told to keep rows, an empty table shows that it is done."""
         with (conn := self.conn).transaction():
-            spec = SourceSettings(name=name, url=url, **settings)
+            spec = SourceSettings(name=name, url=url, keep_seconds=keep_seconds, **settings)
             return sources.add_source(conn, self.endpoint_keyring, spec, actor="test")
 
     def take_lease(self, worker_id="a", *, environment=None):

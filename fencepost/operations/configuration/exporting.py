@@ -15,7 +15,7 @@ from fencepost.operations.configuration.applying import (
 )
 from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION
 from fencepost.operations.context import OperationContext
-from fencepost.relay.sources import Source
+from fencepost.relay.sources import DEFAULT_ROW_RETENTION_SECONDS, Source
 from fencepost.store.configuration import imports, snapshot
 from fencepost.store.configuration.secrets import SubscriptionSecrets, read_subscription_secrets
 from fencepost.store.history.audit import log_single_object_action
@@ -103,7 +103,9 @@ def _export_source(
         fields |= {"url": {"sealed": recipient.seal(url)}, "paused": True}
         params = {"for": str(recipient)}
         sources.audit_source_action(ctx.conn, ctx.caller.name, "export", source, params=params)
-    return _drop_defaults(fields, {"schema": "public", "keep_seconds": 0})
+    return _drop_defaults(
+        fields, {"schema": "public", "keep_seconds": DEFAULT_ROW_RETENTION_SECONDS}
+    )
 
 
 def _export_subscription(

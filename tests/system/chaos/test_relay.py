@@ -66,7 +66,7 @@ def test_kept_outbox_rows_restore_events_lost_in_an_asynchronous_failover(
     new_app, durable, standby, environ, endpoint_keyring, tmp_path
 ):
     app, url = new_app(), standby.url_of_both()
-    Commands(environ, url).run("source", "add", "billing", app.url, "--keep-seconds", 600)
+    Commands(environ, url).run("source", "add", "billing", app.url)
     with Receiver() as receiver, Program(environ(url), tmp_path / "a.log", name="a"):
         with psycopg.connect(durable.superuser_url(), autocommit=True) as conn:
             subscribe(conn, endpoint_keyring, receiver.url)
