@@ -81,7 +81,10 @@ def new() -> Response:
 @requires_role("operator")
 def publish() -> BaseResponse:
     """Publish an event, and go to its page."""
-    values = {name: request.form.get(name, "").strip() for name in ("event_type", "tenant")}
+    values = {
+        "event_type": request.form.get("event_type", "").strip(),
+        "tenant": request.form.get("tenant", ""),
+    }
     # Browsers submit line breaks as CRLF.
     values["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
     try:

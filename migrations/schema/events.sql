@@ -5,6 +5,7 @@
 --   only_subscription_id  the event goes to this subscription alone
 --   written_in            the publishing transaction, recorded only while somebody listens
 --   relayed_at            when it came from a source; created_at is its time in the application
+--   payload_digest        tells whether a repeat has the same payload, if SQL published it with an idempotency key
 CREATE TABLE webhook_events (
     id uuid NOT NULL,
     event_type text NOT NULL,
@@ -25,6 +26,7 @@ CASE
 END,
     relayed_at timestamp with time zone,
     tracestate text DEFAULT "substring"("left"(current_setting('fencepost.tracestate'::text, true), 8193), '^[\t -~]+$'::text),
+    payload_digest bytea,
     CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0))
 );
 ALTER TABLE webhook_events
@@ -355,6 +357,7 @@ BEGIN
         RETURN NULL;   -- refused: fan-out would store its payload again
     END IF;
     DELETE FROM webhook_references r WHERE r.event_id = NEW.id;
+    NEW.payload_digest := NULL;
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_erase_references() FROM PUBLIC;

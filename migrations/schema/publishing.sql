@@ -196,8 +196,7 @@ BEGIN
                    OR sizes[n] > most_bytes
                    OR content_types[n] ~ '[^ -~]';   -- it becomes a header
         IF tenants[n] IS NOT NULL THEN
-            PERFORM FROM webhook_tenants t WHERE t.id = tenants[n] AND t.removed_at IS NOT NULL;
-            CONTINUE WHEN FOUND;
+            CONTINUE WHEN fencepost_address_fault(tenants[n], NULL, NULL) IS NOT NULL;
         END IF;
         IF idempotency_keys[n] IS NOT NULL THEN
             IF tenants[n] IS NULL THEN
@@ -349,9 +348,9 @@ DECLARE
     sealer text;
     fault text;
     earlier record;
+    digest bytea;
 BEGIN
-    -- Naming the fan-out here saves it an update. Dashboards of 0.5.0 would take that for "already encrypted", but
-    -- they cannot run where payloads are compressed.
+    -- Naming the fan-out here saves it an update.
     SELECT s.require_sealed, s.max_payload_bytes, CASE WHEN s.compress THEN 'fan-out' END
       INTO must_be_sealed, max_bytes, sealer FROM webhook_publish_settings s;
     IF is_sealed THEN
@@ -391,11 +390,16 @@ BEGIN
         RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refusal;
     ELSIF idempotency_key IS NOT NULL THEN
         earlier := fencepost_take_key(idempotency_key, tenant, new_id, mac);
+        IF NOT is_sealed THEN
+            -- The id of the key's event salts it, so that it does not show which events have the same payload.
+            digest := substring(sha256(uuid_send(coalesce(earlier.first_id, new_id)) || payload) FOR 16);
+        END IF;
         IF earlier.first_id <> new_id THEN
             event_id := earlier.first_id;
             first_mac := earlier.first_mac;
             is_duplicate := true;
-            is_alike := fencepost_is_alike(event_id, event_type, content_type, payload_bytes, subscription);
+            is_alike := fencepost_is_alike(event_id, event_type, content_type, payload_bytes, subscription)
+                AND (SELECT e.payload_digest = digest FROM webhook_events e WHERE e.id = event_id) IS NOT FALSE;
             IF is_alike OR is_sealed THEN
                 RETURN;
             END IF;
@@ -408,9 +412,9 @@ BEGIN
     event_id := new_id;
     INSERT INTO webhook_events
            (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant,
-            created_at)
+            created_at, payload_digest)
     VALUES (new_id, event_type, content_type, payload_bytes, idempotency_key, at_node, sealer, subscription, tenant,
-            moment);
+            moment, digest);
     IF is_sealed THEN
         INSERT INTO webhook_payloads (event_id, key_id, sealed) VALUES (new_id, key_id, payload);
         payload := NULL;
@@ -720,12 +724,27 @@ GRANT ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid
 -- Returns why an event may not go to a tenant or subscription, or NULL.
 CREATE FUNCTION fencepost_address_fault(for_tenant text, for_subscription uuid, bound text) RETURNS text
     LANGUAGE plpgsql STABLE
-    AS $$
+    AS $_$
+DECLARE
+    space text;
 BEGIN
     IF for_tenant IS NOT NULL THEN
-        IF NOT fencepost_is_short_text(for_tenant) THEN
-            RETURN 'tenant must be 1 to 128 characters, without control characters';
-        ELSIF for_tenant = '*' THEN
+        IF octet_length(for_tenant) > 128 OR for_tenant COLLATE "C" !~ '^[!-~]+$' THEN   -- most ids need no closer look
+            IF NOT fencepost_is_short_text(for_tenant) THEN
+                RETURN 'tenant must be 1 to 128 characters, without control characters';
+            END IF;
+            -- The spaces that Python's str.strip() removes, as UTF-8 in hex, which depends on no locale or encoding.
+            space := '(?:20|c2a0|e19a80|e2808[0-9a]|e280af|e2819f|e38080)';
+            IF encode(convert_to(for_tenant, 'UTF8'), 'hex') ~ format('^%1$s|%1$s$', space) THEN
+                -- A tenant that only has events has no row.
+                IF NOT EXISTS (SELECT FROM webhook_tenants t WHERE t.id = for_tenant)
+                   AND (SELECT true FROM webhook_events e WHERE e.tenant BETWEEN for_tenant AND for_tenant
+                         ORDER BY e.tenant, e.id LIMIT 1) IS NULL THEN
+                    RETURN 'tenant must not begin or end with a space';
+                END IF;
+            END IF;
+        END IF;
+        IF for_tenant = '*' THEN
             RETURN 'tenant must name one tenant; * is for subscriptions';
         ELSIF for_tenant <> bound THEN
             RETURN 'tenant must be the one that this transaction is bound to';
@@ -742,7 +761,7 @@ BEGIN
         END IF;
     END IF;
     RETURN NULL;
-END $$;
+END $_$;
 REVOKE ALL ON FUNCTION fencepost_address_fault(for_tenant text, for_subscription uuid, bound text) FROM PUBLIC;
 
 

@@ -242,8 +242,7 @@ BEGIN
                    OR sizes[n] > most_bytes
                    OR content_types[n] ~ '[^ -~]';   -- it becomes a header
         IF tenants[n] IS NOT NULL THEN
-            PERFORM FROM webhook_tenants t WHERE t.id = tenants[n] AND t.removed_at IS NOT NULL;
-            CONTINUE WHEN FOUND;
+            CONTINUE WHEN fencepost_address_fault(tenants[n], NULL, NULL) IS NOT NULL;
         END IF;
         IF idempotency_keys[n] IS NOT NULL THEN
             IF tenants[n] IS NULL THEN

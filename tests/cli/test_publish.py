@@ -145,5 +145,5 @@ def test_ndjson_input_is_published_atomically(fencepost, records):
 
 
 def test_ndjson_warns_of_a_tenant_that_looks_like_another(fencepost):
-    line = '{"event_type": "a", "payload": 1, "tenant": " vshop "}'
+    line = '{"event_type": "a", "payload": 1, "tenant": "v\\u200bshop"}'
     assert "only looks like 'vshop'" in fencepost.run("publish", "--ndjson", "-", stdin=line).stderr

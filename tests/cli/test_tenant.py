@@ -43,12 +43,41 @@ def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
     assert (created["state"], created["rate_limit_per_second"]) == ("active", None)
 
 
+def test_no_command_makes_a_tenant_with_a_space_around_its_id(fencepost, records, tmp_path):
+    entry = {"name": "other", "url": "http://127.0.0.1:8999/", "tenant": "acme "}
+    (subscriptions := tmp_path / "a.json").write_text(json.dumps({"subscriptions": [entry]}))
+    (tenants := tmp_path / "b.json").write_text(json.dumps({"tenants": [{"id": "acme "}]}))
+    fencepost.run(*ADD)
+    for command in (
+        ("publish", "a.b", "--data", "{}", "--tenant", "acme "),
+        ("tenant", "add", "acme "),
+        ("tenant", "edit", "acme ", "--max-in-flight", "3"),
+        (*ADD, "--tenant", "acme "),
+        ("subscription", "edit", "shop", "--set-tenant", "acme "),
+        ("token", "add", "theirs", "--role", "viewer", "--tenant", "acme "),
+        ("apply", "-f", subscriptions, "--dry-run"),
+        ("apply", "-f", tenants, "--dry-run"),
+    ):
+        refusal = fencepost.run(*command, status=2, one_line=False).stderr
+        assert "must not begin or end with a space" in refusal, command
+    assert not records.value("SELECT count(*) FROM webhook_tenants")
+
+
+def test_a_stored_tenant_with_a_space_is_managed_until_it_is_removed(fencepost, records):
+    records.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme ')")
+    fencepost.run("tenant", "edit", "acme ", "--max-in-flight", "3")
+    fencepost.run("token", "add", "theirs", "--role", "viewer", "--tenant", "acme ")
+    fencepost.run("tenant", "remove", "acme ", "--yes")
+    assert "a space" in fencepost.run("tenant", "add", "acme ", status=2, one_line=False).stderr
+
+
 @pytest.mark.parametrize("tenant", ["acme ", " acme", "acme\u00a0", "ac\u200bme"])
-def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, tenant, tmp_path):
+def test_tenant_that_only_looks_like_another_gets_a_warning(fencepost, records, tenant, tmp_path):
     wanted = {"name": "other", "url": "http://127.0.0.1:8999/", "tenant": tenant}
     (file := tmp_path / "wanted.json").write_text(json.dumps({"subscriptions": [wanted]}))
     fencepost.run(*ADD, "--tenant", "acme")
     assert "only looks like" not in fencepost.run("tenant", "list").stderr
+    records.conn.execute("INSERT INTO webhook_tenants (id) VALUES (%s)", (tenant,))
     published = fencepost.run("publish", "a.b", "--data", "{}", "--tenant", tenant)
     for result in (
         published,

@@ -103,7 +103,33 @@ def test_sql_and_python_reject_the_same_tenants_and_references(
     assert not column(db, "SELECT id FROM webhook_events")
 
 
+def test_a_new_tenant_with_a_space_around_its_id_is_refused(db, in_python, in_sql, producer):
+    spaces = [each for each in map(chr, range(0x3001)) if each.isspace()]
+    for tenant in [text for space in spaces for text in (f"acme{space}", f"{space}acme")]:
+        with pytest.raises(InvalidInputError, match=r"^tenant must"):
+            in_python(tenant=tenant)
+        with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"^tenant must"):
+            in_sql(tenant=tenant)
+    batch = [NewEvent("a.b", b"{}", tenant=each) for each in ("acme", "acme ")]
+    with pytest.raises(InvalidInputError, match="event 2: tenant must not begin or end"):
+        publish_event_batch(db, batch, producer=producer)
+    assert not column(db, "SELECT id FROM webhook_events")
+    for tenant in ("ac me", "à", "Ġ", "†", "ठ"):  # whose UTF-8 ends like that of a space
+        in_sql(tenant=tenant)
+
+
+def test_a_stored_tenant_with_a_space_gets_events_although_it_has_no_row(db, in_python, in_sql):
+    db.execute(
+        "INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, tenant)"
+        " VALUES (gen_random_uuid(), 'a.b', 'application/json', 2, 'shop', 'acme ')"
+    )
+    ids = [in_python(tenant="acme "), in_sql(tenant="acme ")]
+    assert column(db, "SELECT event_id FROM webhook_outboxes ORDER BY id") == ids
+
+
 def test_sql_and_python_accept_the_same_tenants_and_references(db, in_python, in_sql, producer):
+    db.execute("INSERT INTO webhook_tenants (id) VALUES (' a '), (%s)", ("\xa0a",))
+    db.execute("INSERT INTO webhook_tenants (id) VALUES (%s)", ("\u2027\u202f",))
     for text in ("🧀" * 128, " a ", "NULL", "**", "%_\\'", "\xa0a", "\u2027\u202f", "p0"):
         refs = dict.fromkeys("abcdefghij", text)
         in_python(tenant=text, refs=refs)

@@ -61,6 +61,14 @@ def test_invalid_rows_are_stored_encrypted_and_do_not_block_valid_rows(app, ours
     assert SECRET.encode().hex() not in stored_text(records)
 
 
+def test_only_a_stored_tenant_may_have_a_space_around_its_id(app, ours, relay, records):
+    records.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('stored ')")
+    new, stored = app.insert(tenant="new "), app.insert(tenant="stored ")
+    ours.drain(relay)
+    assert ours.event_ids() == [stored]
+    assert [(row.id, row.code) for row in ours.refused()] == [(new, "invalid")]
+
+
 def test_revealing_a_refused_row_is_audited(app, ours, relay, records):
     id_ = app.insert("{", event_type="not a type", refs={"a": 1})
     ours.drain(relay)

@@ -21,7 +21,7 @@ from fencepost.operations.configuration.reading import (
 from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import parse_source_spec as read_source
 from fencepost.operations.subscriptions import add_validated_subscription, apply_validated_change
-from fencepost.relay.sources import Source, SourceSettings
+from fencepost.relay.sources import DEFAULT_ROW_RETENTION_SECONDS, Source, SourceSettings
 from fencepost.store.configuration import event_types, imports, snapshot, subscriptions, tenants
 from fencepost.store.configuration.secrets import (
     SubscriptionSecrets,
@@ -29,6 +29,7 @@ from fencepost.store.configuration.secrets import (
     read_valid_secrets,
     unseal_urls,
 )
+from fencepost.store.configuration.tenant_ids import refuse_new_id_with_spaces
 from fencepost.store.relay import sources
 from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.subscriptions import defaults
@@ -221,6 +222,10 @@ class Plan:
         if owner in self._removed_tenants:
             problem = f"tenant {owner!r} was removed; delete this, or run `fencepost tenant add`"
             self._file.record_problem(entry.line, problem)
+        try:
+            refuse_new_id_with_spaces(self._conn, owner)
+        except InvalidInputError as error:
+            self._file.record_problem(entry.line, str(error))
 
     def _add_change(self, change: PlannedChange) -> None:
         if change.action == "update" and not change.details:
@@ -606,7 +611,7 @@ def _parse_source_entry(stored: SourceSettings | None, fields: Mapping[str, Any]
 
 def _source_fields_to_diff(spec: SourceSettings | None) -> dict[str, Any]:
     if spec is None:
-        return {"schema": "public", "keep_seconds": 0}
+        return {"schema": "public", "keep_seconds": DEFAULT_ROW_RETENTION_SECONDS}
     url = _SecretWithMask(spec.url, sources.host_port_and_database(spec.url))
     return {"url": url, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
 

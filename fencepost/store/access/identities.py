@@ -43,6 +43,7 @@ from fencepost.store.access.logins import (
     hash_session_token,
     make_login_link_token,
 )
+from fencepost.store.configuration.tenant_ids import refuse_new_id_with_spaces
 from fencepost.store.history.audit import (
     log_single_object_action,
     require_transaction,
@@ -282,6 +283,7 @@ def create_token(
         "parent_id": parent and parent.id,
         "ends_by": parent and parent.expires_at,
     }
+    refuse_new_id_with_spaces(conn, tenant)
     if parent and not _fetch_token(conn, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
     table = _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE
@@ -505,6 +507,7 @@ def make_portal_link(
         "session_life": timedelta(seconds=session_expires_in),
         "ends_by": parent and parent.expires_at,
     }
+    refuse_new_id_with_spaces(conn, tenant)
     if params["tenant_name"]:
         conn.execute(_SQL.adopt_name_of_link, params)
     if user_email and not read_only:

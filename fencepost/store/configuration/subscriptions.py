@@ -30,6 +30,7 @@ from fencepost.errors import (
 from fencepost.events import TENANT_WILDCARD, glob_to_sql_like
 from fencepost.models import Subscription
 from fencepost.store.configuration import secrets
+from fencepost.store.configuration.tenant_ids import refuse_new_id_with_spaces
 from fencepost.store.history.audit import (
     log_single_object_action,
     require_transaction,
@@ -76,6 +77,7 @@ def add_subscription(
 ) -> tuple[Subscription, str]:
     """Add a subscription, which gets future events. Return it and its secret or public key."""
     require_transaction(conn)
+    refuse_new_id_with_spaces(conn, spec.terms.tenant)
     endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
     ids = fetch_one(conn, as_dict, _SQL.generate_ids) or {}
     scheme = spec.terms.signature_scheme
@@ -256,6 +258,7 @@ def update_subscription(
         KeyUnavailableError: the stored headers cannot be decrypted.
     """
     previous = lock_subscription(conn, subscription_id)
+    refuse_new_id_with_spaces(conn, change.terms.tenant)
     headers = change.headers
     oauth2 = change.oauth2
     certificate = change.client_certificate

@@ -28,6 +28,7 @@ from fencepost.models import (
 )
 from fencepost.store.access import identities
 from fencepost.store.access.logins import PortalGuest
+from fencepost.store.configuration.tenant_ids import refuse_new_id_with_spaces
 from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
@@ -137,6 +138,7 @@ def create_tenant(
     search would also find its new events.
     """
     limits = validate_tenant_settings(limits)
+    refuse_new_id_with_spaces(conn, check_tenant_id(tenant))
     current = _register_and_lock_tenant(conn, check_tenant_id(tenant))
     if current.removed_at is not None:
         if fetch_value(conn, _SQL.is_erasure_scan_running, {"id": tenant}):
@@ -155,6 +157,7 @@ def update_tenant(
     """
     limits = validate_tenant_settings(limits)
     if limits:  # an empty change must not create the tenant
+        refuse_new_id_with_spaces(conn, check_tenant_id(tenant))
         _register_and_lock_tenant(conn, check_tenant_id(tenant))
     _save_tenant_settings(conn, _lock_unremoved_tenant(conn, tenant), limits)
     return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)

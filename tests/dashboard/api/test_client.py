@@ -205,7 +205,7 @@ def use_tenants(fencepost, tenant):
     assert shown["state"] == ("removing" if unread else "removed")
 
 
-@pytest.mark.parametrize("tenant", ["..", "a/pause", " %2F?#'é "])
+@pytest.mark.parametrize("tenant", ["..", "a/pause", "%2F?# 'é"])
 def test_any_tenant_id_survives_a_url(fencepost, tenant):
     use_tenants(fencepost, tenant)
 

@@ -129,6 +129,7 @@ def test_fast_path_and_flask_view_store_and_respond_identically(caller, owner, a
         *({"body": body} for body in (b"", b"{", b"NaN")),
         *({"path": path} for path in ("a..b", "fencepost.a", "a/erase", "a%FF", UUID(int=1))),
         *({"path": f"a?tenant={id_}"} for id_ in ("", "*", "gone", "%FF", "%00", "a&tenant=b")),
+        {"path": "a?tenant=acme%20"},
         *({"path": f"a?{query}"} for query in ("x", "ref=x", f"subscription={UUID(int=1)}")),
         *({"headers": {"Idempotency-Key": key}} for key in ("", "a b")),
         {"headers": {"Idempotency-Key": "a", "idempotency-key": "b"}},

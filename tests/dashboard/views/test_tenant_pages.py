@@ -87,6 +87,7 @@ def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, reco
 
 def test_unusual_tenant_ids_are_escaped_in_urls_pages_and_csv(operator, records):
     ids = ["..", "a/pause", "a/confirm/pause", " <img> \"&' %2F?#ü ", "=cmd"]
+    records.conn.execute("INSERT INTO webhook_tenants (id) SELECT unnest(%s::text[])", (ids,))
     for id_ in ids:
         records.dead(records.subscription(tenant=id_).id, 1)
     urls = [url for url in links(operator.get("/tenants").text) if url.startswith("/tenants/")]
@@ -147,6 +148,7 @@ def test_a_removed_tenant_names_the_source_that_its_erasure_waits_for(viewer, re
 
 @pytest.mark.parametrize(("tenant", "is_marked"), [("acme ", True), ("Café du Nord", False)])
 def test_tenant_that_only_looks_like_another_is_marked(viewer, records, tenant, is_marked):
+    records.conn.execute("INSERT INTO webhook_tenants (id) VALUES (%s)", (tenant,))
     records.dead(records.subscription(tenant=tenant).id, 1)
     event = records.value("SELECT id FROM webhook_events")
     for path in ("/tenants", f"/tenants/{tenant}", f"/events/{event}", "/deliveries"):
