@@ -5,19 +5,19 @@ import dataclasses
 import json
 import re
 import sys
-import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
 from itertools import accumulate
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 from uuid import UUID
 
-from fencepost import aliases, pydantic_dumps
+from fencepost import pydantic_dumps
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import InvalidInputError, PayloadMismatchError
+from fencepost.errors import InvalidInputError
+from fencepost.payload_parts import checked_classes_in, refuse_mapped_row
 from fencepost.text import escape_to_one_line
 
 type IdLike = str | int | UUID | Enum
@@ -324,12 +324,11 @@ def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> objec
 
 
 def encode_payload(payload: object, content_type: str) -> bytes:
-    """Return bytes unchanged and anything else as compact JSON, or raise InvalidInputError.
+    """Return bytes and JSON text unchanged, and anything else as compact JSON.
 
-    A ``str`` becomes a JSON string, so pass serialized JSON as bytes. Lone surrogates are escaped.
-    UUIDs, decimals and lazy strings become strings, dates, times and durations become ISO 8601,
-    enum members become their values, and dataclasses, Pydantic models and msgspec structs become
-    objects.
+    Lone surrogates are escaped. UUIDs, decimals and lazy strings become strings, dates, times and
+    durations become ISO 8601, enum members become their values, and dataclasses, Pydantic models
+    and msgspec structs become objects. Raises InvalidInputError, also for a database row.
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
@@ -339,60 +338,13 @@ def encode_payload(payload: object, content_type: str) -> bytes:
         raise InvalidInputError(
             "payload", f"a payload must be bytes, unless it is {JSON_CONTENT_TYPE}{advice}"
         )
-    if isinstance(payload, str) and _is_json_object_or_array_text(payload):
-        warnings.warn(
-            "This payload is a str that holds JSON, so receivers get one quoted string."
-            " Pass the object itself, or the text's .encode().",
-            stacklevel=3,
-        )
-    text, models = _dump_json(payload)
-    for model, sent in models:
-        aliases.warn_once(model, sent, stacklevel=3)
+    text = payload if isinstance(payload, str) and _is_json_text(payload) else _dump_json(payload)
     return text.encode("utf-8", "backslashreplace")
 
 
-@contextmanager
-def advising_on_aliases(payload: object) -> Iterator[None]:
-    """Add to a PayloadMismatchError how to send the payload's aliases, if it has unused ones."""
+def _dump_json(payload: object) -> str:
     try:
-        yield
-    except PayloadMismatchError as error:
-        if isinstance(payload, bytes | bytearray | memoryview):
-            raise
-        _, models = _dump_json(payload)
-        for model, sent in models:
-            if advice := aliases.advice(model, sent):
-                raise PayloadMismatchError(error.field, f"{error}. {advice}") from None
-        raise
-
-
-def _dump_struct(value: object, convert: Callable[[object], object]) -> object | None:
-    """Return the JSON value of a msgspec struct, or None for anything else."""
-    if hasattr(type(value), "__struct_fields__") and (msgspec := sys.modules.get("msgspec")):
-        return cast("object", msgspec.to_builtins(value, enc_hook=convert))
-    return None
-
-
-def _dump_json(payload: object) -> tuple[str, list[tuple[object, object]]]:
-    """Return compact JSON, and each model in the payload with the value that it became."""
-    models: list[tuple[object, object]] = []
-
-    def convert(value: object) -> object:
-        if (struct := _dump_struct(value, convert)) is not None:
-            return struct
-        sent = _to_json_value(value)
-        if isinstance(sent, dict | list):
-            models.append((value, sent))
-        return sent
-
-    try:
-        text = json.dumps(
-            payload,
-            ensure_ascii=False,
-            allow_nan=False,
-            separators=(",", ":"),
-            default=convert,
-        )
+        return _JSON_ENCODER.encode(payload)
     except RecursionError:
         raise InvalidInputError("payload", _JSON_TOO_DEEP_MESSAGE) from None
     except (TypeError, ValueError) as error:
@@ -402,14 +354,19 @@ def _dump_json(payload: object) -> tuple[str, list[tuple[object, object]]]:
             "payload",
             f"the payload is not JSON serializable: {reason}; convert it first",
         ) from None
-    return text, models
 
 
-def _is_json_object_or_array_text(text: str) -> bool:
-    if text.lstrip().startswith(("{", "[")):
-        with suppress(ValueError, RecursionError):
-            return json.loads(text) is not None
-    return False
+def _is_json_text(text: str) -> bool:
+    """Recognise what ``json.dumps`` writes. A bare number or word could as well be an id."""
+    start = text.lstrip("\ufeff \t\r\n")
+    if not start.startswith(("{", "[", '"')):
+        return False
+    try:
+        with suppress(RecursionError):  # check_payload refuses it, as it does NaN
+            json.loads(start, parse_int=str)
+    except ValueError:
+        return False
+    return True
 
 
 def _to_json_value(value: object) -> object:
@@ -427,17 +384,24 @@ def _to_json_value(value: object) -> object:
 
 
 def _structured_value_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
+    refuse_mapped_row(type(value))
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         if pydantic_dumps.has_rules(type(value)):
             return pydantic_dumps.dump_dataclass(value, _to_json_value)
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
-    if (struct := _dump_struct(value, _to_json_value)) is not None:  # within a Pydantic dataclass
-        return struct
+    if hasattr(type(value), "__struct_fields__") and (msgspec := sys.modules.get("msgspec")):
+        checked_classes_in(value)  # msgspec dumps a row that is a dataclass without asking us
+        return msgspec.to_builtins(value, enc_hook=_to_json_value)
     if isinstance(value, Mapping):
         return dict(value)
     if hasattr(type(value), "model_dump"):  # a Pydantic model
         return pydantic_dumps.dump_model(value)
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")
+
+
+_JSON_ENCODER: Final = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_to_json_value
+)
 
 
 def idempotency_fingerprint(

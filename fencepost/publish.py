@@ -19,7 +19,6 @@ from fencepost.events import (
     TEST_EVENT_TYPE,
     encode_payload,
 )
-from fencepost.expired_rows import encode_where_rows_load
 from fencepost.producer import (
     NewEvent,
     Producer,
@@ -74,7 +73,8 @@ def publish(
         connection: A connection or cursor of psycopg, psycopg2 or Django, or an SQLAlchemy Session
             or Connection, in a transaction.
         event_type: For example ``invoice.paid``, ``orders/create`` or ``pod-created``.
-        payload: Bytes are delivered unchanged. Anything else is encoded as compact JSON.
+        payload: Bytes and JSON text are delivered unchanged. Anything else is encoded as compact
+            JSON. An ORM's row is refused, at any depth.
         content_type: ``application/json`` and ``…+json`` are validated. Other types require bytes.
         idempotency_key: Publishing the same event again with this key returns the original id.
             Each tenant has its own keys.
@@ -118,8 +118,7 @@ def publish(
     database = connections.database_cache_key(connection)
     producer = _load_keys_and_get_producer(producer, run, database)
     if not producer.catalogue.is_known_valid(event, document):
-        with events.advising_on_aliases(payload):
-            connections.run_statements(producer.catalogue.check(event), run)
+        connections.run_statements(producer.catalogue.check(event), run)
     (row,) = run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -148,7 +147,7 @@ async def apublish(
     """
     producer = producer or _producer_of_this_process()
     run = await _make_async_statement_runner(connection, producer)
-    body = await encode_where_rows_load(lambda: encode_payload(payload, content_type))
+    body = encode_payload(payload, content_type)
     event = make_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _given_or_current_trace(traceparent, tracestate)
@@ -161,8 +160,7 @@ async def apublish(
     producer = await connections.run_statements_async(
         _producer_for_database(producer, database), run
     )
-    with events.advising_on_aliases(payload):
-        await producer.catalogue.check_without_blocking(event, document, run)
+    await producer.catalogue.check_without_blocking(event, document, run)
     (row,) = await run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 

@@ -2,37 +2,97 @@
 
 import re
 import sys
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import fields, is_dataclass
-from functools import lru_cache
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from functools import lru_cache, partial
 from typing import Any, Final, get_type_hints
 
-from fencepost.expired_rows import load_expired_columns
+from fencepost.payload_parts import COLLECTIONS, checked_classes_in
 
 _RULE_PATTERN: Final = re.compile(r"\bexclude=True|\bexclude_if=|\b(Plain|Wrap)Serializer\(")
+_RULE_KEYS: Final = ("serialization_exclude", "serialization_exclude_if", "serialization_alias")
 _resolve_annotations: Final = lru_cache(maxsize=1024)(get_type_hints)
 
 
 def dump_model(model: Any) -> object:  # noqa: ANN401 - Pydantic is not a dependency
     """Return the JSON value of a Pydantic model."""
-    _load_expired_rows(model)
-    return model.model_dump(mode="json")
+
+    def dump(*, by_alias: bool) -> object:
+        try:
+            return model.model_dump(mode="json", by_alias=by_alias)
+        except TypeError:  # the class has a model_dump of its own, which decides on aliases
+            return model.model_dump(mode="json")
+
+    return _dump_by_aliases(model, dump)
 
 
 def dump_dataclass(value: object, fallback: Callable[[object], object]) -> object:
     """Return the JSON value of a dataclass that ``has_rules``."""
-    _load_expired_rows(value)
     kind: type = type(value)
-    dump = adapter_for(kind).dump_python
-    try:
-        return dump(value, mode="json")
-    except ValueError:  # for a class that only we know; Pydantic takes a fallback from 2.11 on
-        return dump(value, mode="json", fallback=fallback)
+    dump_python = _adapter_for(kind).dump_python
+
+    def dump(*, by_alias: bool) -> object:
+        try:
+            return dump_python(value, mode="json", by_alias=by_alias)
+        except ValueError:  # for a class that only we know; Pydantic takes a fallback from 2.11 on
+            return dump_python(value, mode="json", by_alias=by_alias, fallback=fallback)
+
+    return _dump_by_aliases(value, dump)
+
+
+def _dump_by_aliases(value: object, dump: Callable[..., object]) -> object:
+    """Dump with aliases, except for the classes that set ``serialize_by_alias=False``.
+
+    Pydantic's ``by_alias`` overrules every nested class. Where they differ, two dumps are merged.
+    """
+    choices = {_uses_aliases(kind) for kind in checked_classes_in(value)}
+    if False not in choices:
+        return dump(by_alias=True)
+    return _merge_dumps(value, dump(by_alias=False), dump(by_alias=True), by_alias=True)
 
 
 @lru_cache(maxsize=1024)
-def adapter_for(kind: type) -> Any:  # noqa: ANN401
+def _uses_aliases(kind: type) -> bool | None:
+    """Return None for a class without a configuration, which follows the one that holds it."""
+    config = getattr(kind, "model_config", getattr(kind, "__pydantic_config__", None))
+    return bool(config.get("serialize_by_alias", True)) if isinstance(config, dict) else None
+
+
+def _merge_dumps(value: Any, named: Any, aliased: Any, *, by_alias: bool) -> object:  # noqa: ANN401
+    """Take each object's keys from the dump that its class chose."""
+    if named == aliased:
+        return named
+    kind: type = type(value)
+    if (choice := _uses_aliases(kind)) is not None:
+        by_alias = choice
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _merge_dumps(value.root, named, aliased, by_alias=by_alias)
+    parts = _parts_behind(value, named)
+    if parts is None or type(aliased) is not type(named) or len(aliased) != len(named):
+        return aliased if by_alias else named  # a serializer gave it another shape
+    merge = partial(_merge_dumps, by_alias=by_alias)
+    if isinstance(named, list):
+        return list(map(merge, parts, named, aliased, strict=True))
+    values = map(merge, parts, named.values(), aliased.values(), strict=True)
+    return dict(zip(aliased if by_alias else named, values, strict=True))
+
+
+def _parts_behind(value: object, named: object) -> list[object] | None:
+    """Return the part of a value that became each item of its dump, or None if that is unclear."""
+    if isinstance(named, list) and isinstance(value, COLLECTIONS) and len(value) == len(named):
+        return list(value)
+    if not isinstance(named, dict):
+        return None
+    if not isinstance(value, Mapping):
+        return [getattr(value, name, None) for name in named]
+    by_text = {str(key): part for key, part in value.items()}
+    if named.keys() <= by_text.keys():
+        return [by_text[name] for name in named]
+    return list(value.values()) if len(value) == len(named) else None
+
+
+@lru_cache(maxsize=1024)
+def _adapter_for(kind: type) -> Any:  # noqa: ANN401
     """Return a class's TypeAdapter. Raises whatever Pydantic raises if it cannot describe it."""
     adapter = sys.modules["pydantic"].TypeAdapter(kind)
     len(adapter.core_schema)  # raises for an unresolved annotation, so that nothing is cached
@@ -40,7 +100,7 @@ def adapter_for(kind: type) -> Any:  # noqa: ANN401
 
 
 def has_rules(kind: type) -> bool:
-    """Return whether a dataclass is Pydantic's, or has Pydantic omit or rewrite a field."""
+    """Return whether a dataclass is Pydantic's, or has Pydantic omit, rename or rewrite a field."""
     try:
         _resolve_annotations(kind)
     except Exception:  # noqa: BLE001 - an annotation can be any expression
@@ -53,7 +113,7 @@ def _look_for_rules(kind: type, *, is_resolved: bool) -> bool:  # noqa: ARG001 -
     if hasattr(kind, "__pydantic_serializer__"):
         return True
     try:
-        return _finds_rule(dict(adapter_for(kind).core_schema), kind)
+        return _finds_rule(dict(_adapter_for(kind).core_schema), kind)
     except Exception as error:  # Pydantic is not loaded, or cannot describe the class
         written = repr([(field.type, field.default) for field in fields(kind)])
         if "pydantic" in sys.modules and _RULE_PATTERN.search(written):
@@ -71,41 +131,8 @@ def _finds_rule(schema: object, kind: type) -> bool:
     serializer = schema.get("serialization", {}).get("function")
     if serializer and str(getattr(serializer, "__module__", "")).split(".")[0] != "pydantic":
         return True
-    if schema.get("serialization_exclude") or schema.get("serialization_exclude_if"):
+    if any(map(schema.get, _RULE_KEYS)):
         return True
     if schema.get("type") in ("model", "dataclass") and schema["cls"] is not kind:
         return False  # it is asked when its value is encoded
     return _finds_rule([*schema.values()], kind)
-
-
-def _load_expired_rows(payload: object) -> None:
-    """Load the columns of SQLModel's rows that have expired. Pydantic would skip them."""
-    waiting = [payload] if "sqlmodel" in sys.modules else []
-    seen = {}
-    while waiting:
-        value = waiting.pop()
-        if id(value) not in seen:
-            seen[id(value)] = value
-            waiting += _parts_of(value)
-
-
-def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401
-    """Return the values that Pydantic dumps as a part of this one."""
-    kind = type(value)
-    if isinstance(value, Mapping):
-        return value.values()
-    if isinstance(value, list | tuple | set | frozenset | deque):
-        return value
-    if is_dataclass(kind):
-        return [getattr(value, field.name, None) for field in fields(kind)]
-    if not hasattr(kind, "model_dump"):
-        return ()
-    declared = getattr(kind, "model_fields", {})
-    names = {name for name, it in declared.items() if not it.exclude}
-    if hasattr(value, "_sa_instance_state"):
-        load_expired_columns(value, names)
-    return [
-        *(each for name, each in vars(value).items() if name in names),
-        *(getattr(value, name) for name in getattr(kind, "model_computed_fields", ())),
-        getattr(value, "__pydantic_extra__", None),
-    ]

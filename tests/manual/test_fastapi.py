@@ -43,6 +43,5 @@ def test_fastapi_guide_leads_to_a_signed_delivery_in_one_trace(
                 eventually(lambda shown=shown: terminal.shows(shown), within=120)
             eventually(lambda: "POST /invoices" in ancestors(terminal.output, "POST /hooks"))
             terminal.type(stop)
-            assert "To send aliases" not in terminal.output
     (migration,) = place.glob("migrations/versions/*.py")
     assert re.findall(r"drop_table\('(\w+)", migration.read_text()) == ["invoices"]  # its downgrade

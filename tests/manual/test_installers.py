@@ -22,17 +22,19 @@ version = "1"
 requires-python = ">=3.14,<3.16"
 dependencies = ["cryptography>=49", "argon2-cffi-bindings>=26"]
 """
-EXPIRED_ROW = """
-import sqlmodel
+OLDER_MODELS = """
+import pydantic, sqlmodel
+from fencepost import InvalidInputError
 from fencepost.events import encode_payload
 class Bill(sqlmodel.SQLModel, table=True):
     id: int = sqlmodel.Field(primary_key=True)
-engine = sqlmodel.create_engine("sqlite://")
-Bill.__table__.create(engine)
-with sqlmodel.Session(engine) as session:
-    session.add(bill := Bill(id=7))
-    session.commit()
-    assert encode_payload(bill, "application/json") == b'{"id":7}'
+class Paid(pydantic.BaseModel):
+    the_bill: int | Bill = pydantic.Field(alias="bill")
+assert encode_payload(Paid(bill=7), "application/json") == b'{"bill":7}'
+try:
+    raise SystemExit(encode_payload(Paid(bill=Bill(id=7)), "application/json"))
+except InvalidInputError as error:
+    assert "database row" in str(error)
 """
 ENVIRON = {
     name: value for name, value in OUTSIDE.items() if not name.startswith(("PYTHON", "XDG_"))
@@ -60,10 +62,10 @@ def test_uv_and_poetry_resolve_fencepost_with_the_newest_cryptography(command, w
 
 @pytest.mark.slow
 @pytest.mark.release
-def test_expired_row_is_loaded_beside_an_older_pydantic(wheel, tmp_path):
+def test_aliases_are_sent_and_rows_refused_beside_an_older_pydantic(wheel, tmp_path):
     libraries = (wheel, "sqlmodel==0.0.27", "pydantic==2.12.0")
     uv = [find_uv_bin(), "--system-certs", "run", "--isolated", "--no-project", "--python=3.14"]
-    arguments = [*uv, *(f"--with={each}" for each in libraries), "python", "-c", EXPIRED_ROW]
+    arguments = [*uv, *(f"--with={each}" for each in libraries), "python", "-c", OLDER_MODELS]
     subprocess.run(arguments, cwd=tmp_path, env=ENVIRON, check=True)
 
 

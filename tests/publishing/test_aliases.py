@@ -1,4 +1,4 @@
-"""Models with aliases: the payload keeps the field names, and a warning says how to use aliases."""
+"""Models with aliases: the payload has them, unless a model's own configuration says otherwise."""
 
 import json
 from dataclasses import dataclass
@@ -12,6 +12,8 @@ from pydantic.alias_generators import to_camel
 
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 
+KEEPS_NAMES = {"serialize_by_alias": False}
+
 
 def sent(payload):
     return json.loads(encode_payload(payload, JSON_CONTENT_TYPE))
@@ -24,8 +26,8 @@ def model(**config):
     return Invoice()
 
 
-def pydantic_dataclass():
-    @pydantic.dataclasses.dataclass(config={"alias_generator": to_camel})
+def pydantic_dataclass(**config):
+    @pydantic.dataclasses.dataclass(config={"alias_generator": to_camel, **config})
     class Invoice:
         invoice_id: int = 7
 
@@ -41,18 +43,18 @@ def plain_dataclass():
 
 
 @pytest.mark.parametrize("make", [model, pydantic_dataclass, plain_dataclass])
-def test_unused_aliases_get_one_warning_whose_advice_works(make, caplog):
+def test_payload_has_the_keys_of_its_schema(make):
     value = make()
-    with pytest.warns(UserWarning, match="'invoice_id'.*'invoiceId'.*by_alias=True") as caught:
-        assert sent([value, value]) == [{"invoice_id": 7}] * 2
-    assert [warning.filename for warning in caught] == [__file__]
-    assert sent(value) == {"invoice_id": 7}
-    advised = TypeAdapter(type(value)).dump_python(value, mode="json", by_alias=True)
-    assert sent(advised) == {"invoiceId": 7}
-    assert not caplog.records
+    assert sent([value, value]) == [{"invoiceId": 7}] * 2
+    assert sent(value).keys() == TypeAdapter(type(value)).json_schema()["properties"].keys()
 
 
-def test_aliases_are_found_at_any_depth(caplog):
+@pytest.mark.parametrize("make", [model, pydantic_dataclass])
+def test_own_configuration_keeps_the_names(make):
+    assert sent(make(serialize_by_alias=False)) == {"invoice_id": 7}
+
+
+def test_aliases_are_sent_at_any_depth():
     class Envelope(BaseModel):
         data: Any
 
@@ -66,11 +68,22 @@ def test_aliases_are_found_at_any_depth(caplog):
     class Struct(msgspec.Struct):
         data: Any
 
-    for wrap in (Envelope, Root, Plain, Struct):
-        assert sent(wrap(data=[model(serialize_by_alias=True)])) == {"data": [{"invoiceId": 7}]}
-        with pytest.warns(UserWarning, match="invoiceId"):
-            assert sent(wrap(data=[1, model()])) == {"data": [1, {"invoice_id": 7}]}
-    assert not caplog.records
+    models = [1, model(), model(serialize_by_alias=True), model(serialize_by_alias=False)]
+    expected = [1, {"invoiceId": 7}, {"invoiceId": 7}, {"invoice_id": 7}]
+    for wrap in (Envelope, Plain, Struct):
+        assert sent(wrap(data=models)) == {"data": expected}
+    assert sent(Root({7: models})) == {"7": expected}
+
+
+@pytest.mark.parametrize(("outer", "key"), [({}, "theLines"), (KEEPS_NAMES, "the_lines")])
+@pytest.mark.parametrize(("inner", "expected"), [({}, "invoiceId"), (KEEPS_NAMES, "invoice_id")])
+def test_nested_model_follows_its_own_configuration(outer, key, inner, expected):
+    line = model(**inner)
+
+    class Order(BaseModel, alias_generator=to_camel, **outer):
+        the_lines: dict[str, list[type(line)]] = {"as_given": [line]}
+
+    assert sent(Order()) == {key: {"as_given": [{expected: 7}]}}
 
 
 def test_msgspec_struct_is_sent_with_its_renamed_fields():
@@ -88,7 +101,9 @@ def test_a_model_that_cannot_dump_aliases_is_still_sent():
     assert sent(Own()) == {"mode": "json"}
 
 
-@pytest.mark.filterwarnings("error")
-def test_alias_warning_is_logged_when_warnings_are_errors(caplog):
-    assert sent(model()) == {"invoice_id": 7}
-    assert "serialize_by_alias" in caplog.text
+def test_a_model_that_dumps_its_aliases_itself_is_still_sent():
+    class Own(type(model())):
+        def model_dump(self, **options):
+            return super().model_dump(by_alias=True, **options)
+
+    assert sent(Own()) == {"invoiceId": 7}

@@ -89,7 +89,7 @@ def test_an_event_whose_payload_is_gone_is_not_listed(app):
     assert testing.published(app) == []
 
 
-def test_schema_mismatch_error_explains_how_to_send_aliases(app, db_url, environ, tmp_path):
+def test_model_with_aliases_passes_its_own_schema(app, db_url, environ, tmp_path):
     class Mail(BaseModel):
         sender: str = Field(alias="from")
 
@@ -101,14 +101,10 @@ def test_schema_mismatch_error_explains_how_to_send_aliases(app, db_url, environ
     described = {"name": "a.b", "schema": Mail.model_json_schema(), "validation": "refuse"}
     (tmp_path / "types.json").write_text(json.dumps({"event_types": [described]}))
     Commands(environ, db_url).run("event-type", "import", tmp_path / "types.json")
-    with (
-        pytest.warns(UserWarning, match="by_alias"),
-        pytest.raises(PayloadMismatchError, match="by_alias"),
-    ):
-        publish(app, "a.b", mail)
-    with pytest.raises(PayloadMismatchError, match="by_alias"):
-        asyncio.run(publish_async())
-    publish(app, "a.b", mail.model_dump(mode="json", by_alias=True))
+    with pytest.raises(PayloadMismatchError):
+        publish(app, "a.b", mail.model_dump())
+    publish(app, "a.b", mail)
+    asyncio.run(publish_async())
 
 
 def test_blank_references_are_dropped(app):

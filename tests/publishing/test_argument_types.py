@@ -31,10 +31,20 @@ def send(conn, keyring):
     return send
 
 
-def test_json_as_a_str_warns_and_other_text_does_not(send):
-    with pytest.warns(UserWarning, match=r"\.encode\(\)"):
-        assert send(json.dumps({"a": 1}))[1].payload == '{"a": 1}'
-    assert send("[draft] hello")[1].payload == "[draft] hello"
+@pytest.mark.parametrize("value", [{"a": 1}, [1, "é"], "text"])
+def test_json_text_in_a_str_is_sent_as_that_json(send, value):
+    assert send(json.dumps(value, indent=1) + "\n")[1].payload == value
+
+
+@pytest.mark.parametrize("text", ["[draft] hello", "4711", "true", ""])
+def test_other_text_is_sent_as_a_json_string(send, text):
+    assert send(text)[1].payload == text
+
+
+@pytest.mark.parametrize("text", ['{"a": NaN}', "\ufeff{}", "[" * 65 + "]" * 65])
+def test_json_text_is_refused_where_its_bytes_would_be(send, text):
+    with pytest.raises(InvalidInputError, match="JSON"):
+        send(text)
 
 
 def test_pydantic_model_is_sent_as_a_json_object(send):

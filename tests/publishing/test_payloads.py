@@ -111,9 +111,9 @@ def test_pathological_payloads_are_rejected_quickly(payload: bytes) -> None:
     )
 )
 def test_encoded_value_is_valid_json_and_round_trips(value: object) -> None:
-    encoded = events.encode_payload(value, "application/json")
+    encoded = events.encode_payload([value], "application/json")  # a str alone may be JSON text
     check(encoded)
-    assert json.loads(encoded) == value
+    assert json.loads(encoded) == [value]
 
 
 @given(st.binary(max_size=200))
