@@ -171,6 +171,15 @@ def _type_mismatch_advice(node: Node, types: Sequence[CelTypeSet]) -> str:
     return "convert one with string(), int() or double()"
 
 
+def numeric_text_error(node: Node) -> ExpressionError:
+    """Return the error for comparing a number with a number that is written as a string."""
+    return ExpressionError(
+        f"{node.source_excerpt} compares a number with a number in quotes;"
+        " convert the text with double(), or the number with string()",
+        node.at,
+    )
+
+
 def operand_value_error(node: Node) -> ExpressionError:
     """Return the error for operands that have the right types but invalid values."""
     if node.kind == "call":

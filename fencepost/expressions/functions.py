@@ -21,6 +21,7 @@ from fencepost.expressions.values import (
     are_cel_values_equal,
     cel_type_name,
     cel_value_to_json_bytes,
+    compares_number_with_numeric_text,
     is_wrapped_large_int,
     unwrap_large_ints,
 )
@@ -227,5 +228,8 @@ REGISTERED_CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "_are_distinct": lambda keys: _fail_expression_unless(len(_distinct_items(keys)) == len(keys)),
     "_is_large": is_wrapped_large_int,
     "_compare": _three_way_compare,
+    "_are_comparable": lambda name, left, right: _fail_expression_unless(
+        not compares_number_with_numeric_text(name, left, right)
+    ),
     "_equal": are_cel_values_equal,
 }

@@ -16,7 +16,11 @@ from fencepost.expressions.signatures import (
     function_result_types,
 )
 from fencepost.expressions.syntax import ExpressionError, Node, build_syntax_tree, strip_parentheses
-from fencepost.expressions.values import cel_type_name
+from fencepost.expressions.values import (
+    SEARCHED_OPERANDS,
+    cel_type_name,
+    compares_number_with_numeric_text,
+)
 
 _FAILURE_SEARCH_LIMIT_SECONDS: Final = 0.1
 """Processor time for finding the cause of a failure. After that the message is less precise."""
@@ -112,7 +116,7 @@ class FailureCauseFinder:
         raise self._find_error_in_operands(node)
 
 
-def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
+def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:  # noqa: PLR0911 - a return per mistake
     """Return the error of a node whose operands have these values."""
     types = tuple(map(_types_of_value, values))
     if node.kind in {"field", "has"}:
@@ -121,6 +125,9 @@ def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
         return ExpressionError(f"there is no field {node.name!r}; test for it with has()", node.at)
     if node.kind == "name" or (node.kind == "call" and node.name not in SIGNATURES_BY_FUNCTION):
         return ExpressionError(f"{node.name!r} is unknown", node.at)
+    is_comparison = node.name in SEARCHED_OPERANDS and len(values) == 2  # noqa: PLR2004
+    if is_comparison and compares_number_with_numeric_text(node.name, *values):
+        return advice.numeric_text_error(node)
     if node.name in SIGNATURES_BY_FUNCTION and not function_result_types(node.name, types):
         return advice.operand_type_error(node, types)
     if node.name == "[]":

@@ -3,12 +3,20 @@
 from collections.abc import Callable
 from typing import Final
 
+from fencepost.expressions.signatures import (
+    ALL_CEL_TYPES,
+    NUMBER_TYPES,
+    SIGNATURES_BY_FUNCTION,
+    CelTypeSet,
+    function_result_types,
+)
 from fencepost.expressions.syntax import (
     ORDERING_OPERATORS,
     Node,
     text_with_children_rewritten,
     uint_literal_map_keys,
 )
+from fencepost.expressions.values import SEARCHED_OPERANDS, is_numeric_text
 
 _MIN_MAX_FUNCTIONS: Final = frozenset({"min", "max", "math.least", "math.greatest"})
 
@@ -35,6 +43,8 @@ def with_cel_bug_workarounds(node: Node, *, has_large: bool = False) -> str:
             for part in node.parts
         }
     texts = list(parts.values())
+    if _may_miss_for_numeric_text(node):
+        return _rewrite_for_numeric_text(node, texts, has_large=has_large)
     workaround = _rewrite_for_cel_bugs(node, texts)
     if not workaround and has_large:
         workaround = _rewrite_for_large_ints(node, texts)
@@ -106,8 +116,56 @@ def _rewrite_for_large_ints(node: Node, texts: list[str]) -> str | None:
             return None
 
 
+def _may_miss_for_numeric_text(node: Node) -> bool:
+    """Return whether a node may compare ``0`` with ``"0.00"``, which CEL just calls unequal."""
+    is_comparison = node.kind in {"call", "operator"} and node.name in SEARCHED_OPERANDS
+    if not is_comparison or node.name in ORDERING_OPERATORS or len(node.parts) != 2:  # noqa: PLR2004
+        return False
+    left, right = map(_types_compared, node.parts, SEARCHED_OPERANDS[node.name], strict=True)
+    return any(
+        one & NUMBER_TYPES and "string" in other for one, other in ((left, right), (right, left))
+    )
+
+
+def _types_compared(node: Node, is_searched: bool) -> CelTypeSet:  # noqa: FBT001
+    """Return the types that an operand or its items may have. Only numeric text is a string."""
+    if is_searched and node.kind == "list":
+        return CelTypeSet(type_ for part in node.parts for type_ in _types_compared(part, False))
+    if node.kind == "literal":
+        is_words = node.name == "string" and not is_numeric_text(node.source_text.strip("rR'\""))
+        return CelTypeSet() if is_words else CelTypeSet({node.name})
+    if node.kind == "call" and node.name in SIGNATURES_BY_FUNCTION and not is_searched:
+        return function_result_types(node.name, (ALL_CEL_TYPES,) * len(node.parts))
+    return ALL_CEL_TYPES
+
+
+def _rewrite_for_numeric_text(node: Node, texts: list[str], *, has_large: bool) -> str:
+    """Make a comparison fail, as ``>`` does, if it is false and has a number and a numeric text."""
+    are_cheap = all(map(_is_cheap, node.parts))
+    left, right = texts if are_cheap else ("_v[0]", "_v[1]")
+    positive = node._replace(name="==") if node.name == "!=" else node
+    if node.name == "contains":
+        found = f"({left}).contains({right})"
+    elif node.kind == "call":
+        found = f"{node.name}({left}, {right})"
+    else:
+        found = f"{left} {positive.name} {right}"
+    if has_large:
+        found = _rewrite_for_large_ints(positive, [left, right]) or found
+    missed = f"!_are_comparable('{node.name}', {left}, {right})"
+    if positive.name == "==":  # spares most comparisons the call to Python
+        missed = f"type({left}) != type({right}) && {missed}"
+    text = f"{'!' if node.name == '!=' else ''}({found} || {missed})"
+    return f"({text})" if are_cheap else f"[[{', '.join(texts)}]].map(_v, {text})[0]"
+
+
 def _is_uint(node: Node) -> bool:
     return node.name == "uint" and node.kind in {"literal", "call"}
+
+
+def _is_cheap(node: Node) -> bool:
+    is_plain = node.kind in {"literal", "name", "field", "list"}
+    return is_plain and all(map(_is_cheap, node.parts))
 
 
 def _may_be_map(node: Node) -> bool:

@@ -3,6 +3,7 @@
 import base64
 import json
 import math
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -10,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fencepost.expressions.syntax import ExpressionError
+from fencepost.expressions.syntax import ORDERING_OPERATORS, ExpressionError
 
 CEL_NATIVE_INT_RANGE: Final = range(-(2**63), 2**64)
 """The integers that the CEL library represents exactly; it would round others to doubles.
@@ -21,11 +22,20 @@ the digits.
 _WRAPPED_INT_PREFIX: Final = b"\xfflarge"
 _LARGE_INT_PREFIX_BASE64: Final = base64.b64encode(_WRAPPED_INT_PREFIX)
 
+SEARCHED_OPERANDS: Final = {
+    **dict.fromkeys(("==", "!=", *ORDERING_OPERATORS), (False, False)),
+    "in": (False, True),
+    "contains": (True, False),
+    **dict.fromkeys(("sets.contains", "sets.equivalent", "sets.intersects"), (True, True)),
+}
+"""For each comparison, whether it looks at the items of its first and of its second operand."""
+
 _CEL_NAME_BY_PYTHON_TYPE: Final = {
     type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
     list: "list", dict: "map", datetime: "timestamp", timedelta: "duration",
 }  # fmt: skip
 _DIGIT_TO_ZERO_TABLE: Final = bytes.maketrans(b"123456789", b"0" * 9)
+_NUMERIC_TEXT_PATTERN: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 _split_into_raw_json_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -102,6 +112,27 @@ def are_cel_values_equal(one: object, other: object) -> bool:
         one = unwrap_large_ints(one)
         other = unwrap_large_ints(other)
     return one == other and isinstance(one, bool) == isinstance(other, bool)
+
+
+def is_numeric_text(value: object) -> bool:
+    """Return whether a value is a number that is written as a string, as a decimal is published."""
+    return isinstance(value, str) and bool(_NUMERIC_TEXT_PATTERN.fullmatch(value))
+
+
+def compares_number_with_numeric_text(name: str, left: Any, right: Any) -> bool:  # noqa: ANN401
+    """Return whether an operator or function would compare, say, ``0`` with ``"0.00"``."""
+    ones, others = (
+        value if is_searched and isinstance(value, list | dict) else [value]
+        for value, is_searched in zip((left, right), SEARCHED_OPERANDS[name], strict=True)
+    )
+    return any(
+        any(map(_is_number, numbers)) and any(map(is_numeric_text, texts))
+        for numbers, texts in ((ones, others), (others, ones))
+    )
+
+
+def _is_number(value: object) -> bool:
+    return type(value) in {int, float} or is_wrapped_large_int(value)
 
 
 def cel_value_to_json_bytes(value: object) -> bytes:

@@ -185,3 +185,57 @@ def test_every_function_has_a_signature():
     assert {
         name for name in REGISTERED_CEL_FUNCTIONS if name[0] != "_"
     } <= SIGNATURES_BY_FUNCTION.keys()
+
+
+DECIMALS = {"amount": "0.00", "total": 7, "ids": ["7", "8"], "mixed": ["8", 7], "word": "seven"}
+
+
+@pytest.fixture(params=[{}, {"wei": WEI}], ids=["small", "large"])
+def on_decimals(request, run):
+    """Evaluate a filter that reads the whole payload. One with a large integer is rewritten."""
+    event = EVENT._replace(payload=json.dumps(DECIMALS | request.param).encode())
+    return lambda text: run("filter", f"({text}) && size(payload) > 0", event)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "payload.amount == 0",
+        "payload.amount != 0",
+        "payload.amount > 0",
+        "1.5 == payload.amount",
+        "payload.amount == -1",
+        "payload.total == '7'",
+        "payload['amount'] == payload.total + 1",
+        "payload.amount in [0, 1]",
+        "payload.total in ['7', 'a']",
+        "payload.total in payload.ids",
+        "payload.ids.contains(7)",
+        "sets.intersects(payload.ids, [7])",
+        "payload.ids.exists(id, id == 7)",
+    ],
+)
+def test_comparing_a_number_with_a_numeric_text_fails_with_advice(on_decimals, text):
+    result = on_decimals(text)
+    assert isinstance(result, EvaluationFailed)
+    assert "convert the text with double()" in str(result)
+    assert "0.00" not in str(result)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "double(payload.amount) == 0",
+        "string(payload.total) in payload.ids",
+        "payload.amount == '0.00' && payload.amount != '1' && payload.total != 8",
+        "payload.word != 7 && payload.ids != 7 && payload.amount != null",
+        "payload.total in payload.mixed && payload.total in ['7', 7]",
+        "payload.total == '7' || payload.total == 7",
+        "payload.amount.contains('0') && !payload.amount.contains('1')",
+        "!(payload.word in [1, 2]) && !(payload.total in [1, 2])",
+        "(payload.total == payload.mixed[1]) == (payload.ids[1] == payload.mixed[0])",
+        "type(payload.total) != string && [event.time][0] != [event.time + duration('1s')][0]",
+    ],
+)
+def test_other_comparisons_of_numbers_and_text_hold(on_decimals, text):
+    assert on_decimals(text) == FilterMatched()

@@ -5,6 +5,7 @@ import random
 import time
 from contextlib import closing
 from dataclasses import replace
+from decimal import Decimal
 
 import psycopg
 import pytest
@@ -442,3 +443,17 @@ def test_keeps_bodies_stays_set_after_the_transform_is_removed(superuser):
 def test_max_in_flight_of_zero_violates_a_check_constraint(superuser):
     with pytest.raises(psycopg.errors.CheckViolation):
         make_subscription(superuser, max_in_flight=0)
+
+
+def test_filter_that_compares_a_decimal_with_a_number_leaves_a_dead_letter_with_advice(
+    db, add, send, work
+):
+    add(filter="payload.amount == 0")
+    send({"amount": Decimal("0.00")})
+    assert work() == []
+    assert only_delivery(db)[1] == "DLQ"
+    messages = db.execute("SELECT error_message FROM webhook_delivery_attempts").fetchall()
+    assert "convert the text with double()" in str(messages)
+    edit(db, filter="double(payload.amount) == 0")
+    replay(db)
+    assert [request.body for request in work()] == [b'{"amount":"0.00"}']
