@@ -15,10 +15,11 @@ pool.on("error", (error) => console.error("a connection ended:", error.message))
 
 // If another transaction is handling the same event, this waits for it to commit or roll back.
 const ONCE = `
-  INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id) VALUES ('', $1)
+  INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id) VALUES ($1, $2)
       ON CONFLICT (endpoint, webhook_id) DO UPDATE
      SET requests = inbox.requests + 1, last_at = clock_timestamp()
-  RETURNING inbox.requests = 1 AS is_first`;
+  RETURNING inbox.requests = 1
+        AND NOT EXISTS (SELECT FROM webhook_inbox WHERE endpoint = '' AND webhook_id = $2) AS is_first`;
 
 // Return the event if one of our secrets signed it. This needs the raw body; in Express, use
 // express.raw({ type: "*/*" }).
@@ -36,7 +37,7 @@ async function receive(id, event) {
   const client = await pool.connect();
   try {
     await client.query("BEGIN");
-    const { rows } = await client.query(ONCE, [id]);
+    const { rows } = await client.query(ONCE, ["payments", id]); // each endpoint has its own name
     if (rows[0].is_first) await act(client, event);
     await client.query("COMMIT");
     client.release();

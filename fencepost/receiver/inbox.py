@@ -1,10 +1,12 @@
 """Deduplicates events in the receiver's own database transaction."""
 
+import hashlib
+import json
 from datetime import timedelta
 from typing import ClassVar, Final, LiteralString
 
 from fencepost import connections
-from fencepost.receiver.signatures import Headers, message_id_of
+from fencepost.receiver.signatures import Headers, find_headers, list_verified_keys, message_id_of
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("inbox.sql")
@@ -22,13 +24,16 @@ class Inbox:
 
     Args:
         connection: Any that ``publish`` or ``apublish`` accepts. The inbox never commits.
-        endpoint: Distinguishes endpoints that share a database and must each process an event.
+        endpoint: The name of the endpoint that got the request. Each endpoint processes an event
+            once. Without a name, the secrets that ``verify`` has matched tell endpoints apart.
     """
 
     ddl: ClassVar[LiteralString] = _SQL.create_inbox_table
     """SQL that creates ``webhook_inbox`` if it is missing. Run it in one of your migrations."""
 
-    def __init__(self, connection: connections.AnyConnection, *, endpoint: str = "") -> None:
+    def __init__(
+        self, connection: connections.AnyConnection, *, endpoint: str | None = None
+    ) -> None:
         self._connection = connection
         self._endpoint = endpoint
 
@@ -40,7 +45,7 @@ class Inbox:
         no special handling: the event is still processed once.
 
         Args:
-            headers: The request headers. Only ``webhook-id`` is read.
+            headers: The request headers.
 
         Returns:
             True if you should process the event, False if it was already processed. Either way,
@@ -85,4 +90,31 @@ class Inbox:
         return int(count)
 
     def _record_request_params(self, headers: Headers) -> dict[str, object]:
-        return {"endpoint": str(self._endpoint).encode(), "webhook_id": message_id_of(headers)}
+        event = message_id_of(headers)
+        if self._endpoint is None:
+            names = _list_names_of_endpoint(headers, list_verified_keys(event))
+        else:
+            names = {str(self._endpoint)}
+        return {
+            "names": json.dumps(sorted(names), ensure_ascii=False).encode(),
+            "webhook_id": event,
+        }
+
+
+def _list_names_of_endpoint(headers: Headers, keys: list[bytes]) -> set[str]:
+    """Return the names under which to record a request. It is new only if all of them are.
+
+    The keys tell endpoints apart, but change in a rotation. The delivery's id outlasts that, but is
+    not signed, so it can only make a request a duplicate. Where either is missing, the request
+    gets the empty name, which counts for all endpoints.
+    """
+    if not keys:
+        return {""}
+    # The header's prefix is the sender's choice.
+    deliveries = find_headers(headers, lambda name: name.endswith("-delivery"))
+    names = {_name_by_hash("delivery", each.encode(errors="replace")) for each in deliveries}
+    return (names or {""}) | {_name_by_hash("secret", key) for key in keys}
+
+
+def _name_by_hash(kind: str, value: bytes) -> str:
+    return f"{kind}:{hashlib.blake2s(value, digest_size=8).hexdigest()}"

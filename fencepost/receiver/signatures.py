@@ -8,8 +8,9 @@ import base64
 import hmac
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any, ClassVar, Final, Literal, NamedTuple, Protocol, cast
 
@@ -39,6 +40,8 @@ type Headers = _HeaderMapping | _HeaderPairs
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
 """
+
+_last_verified: Final = ContextVar[tuple[Headers, list[bytes]]]("last_verified")
 
 
 class Custom(NamedTuple):
@@ -141,7 +144,7 @@ def verify(
         keys = list(map(_key_from_text_secret, secret_list))
         timestamp, candidates = _parse_timestamped_header(headers, header or "Fencepost-Signature")
         signed = f"{timestamp}." if scheme == "stripe" else f"t={timestamp}."
-        _require_signature_match(_any_hmac_matches(candidates, keys, signed.encode() + body, "hex"))
+        _accept(headers, _matching_hmac_keys(candidates, keys, signed.encode() + body, "hex"))
         signed_at = int(timestamp)
     else:
         raise ValueError(f"there is no signature scheme {scheme!r}; for custom, pass a Custom")
@@ -176,10 +179,9 @@ def _verify_standard_webhook(body: bytes, headers: Headers, secrets: list[str], 
         version = "v1a" if public_keys else "v1"
         raise MalformedHeaderError(f"the header {family}-signature has no signature {version},…")
     signed = f"{message_id}.{timestamp}.".encode() + body
-    _require_signature_match(
-        _any_hmac_matches(hmac_signatures, keys, signed, "base64")
-        or (public_keys and _matches_ed25519(ed25519_signatures, public_keys, signed))
-    )
+    matching = _matching_hmac_keys(hmac_signatures, keys, signed, "base64")
+    matching += [key for key in public_keys if _matches_ed25519(ed25519_signatures, key, signed)]
+    _accept(headers, matching)
     return int(timestamp)
 
 
@@ -208,17 +210,24 @@ def _verify_single_signature(
         raise MalformedHeaderError(
             f"the header {scheme.header} does not begin with {scheme.prefix}"
         )
-    _require_signature_match(
-        _any_hmac_matches(
-            [value.removeprefix(scheme.prefix)], keys, body, scheme.encoding, scheme.algorithm
-        )
-    )
+    signatures = [value.removeprefix(scheme.prefix)]
+    _accept(headers, _matching_hmac_keys(signatures, keys, body, scheme.encoding, scheme.algorithm))
     return signed_at
 
 
-def _require_signature_match(is_match: object) -> None:
-    if not is_match:
+def _accept(headers: Headers, matching_keys: list[bytes]) -> None:
+    if not matching_keys:
         raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
+    _last_verified.set((headers, matching_keys))
+
+
+def list_verified_keys(message_id: str) -> list[bytes]:
+    """Return the keys that signed an event, if this thread or task has just verified it."""
+    with suppress(LookupError, RefusedError):
+        headers, keys = _last_verified.get()
+        if message_id_of(headers) == message_id:
+            return keys
+    return []
 
 
 def _secrets_as_strings(secrets: object) -> list[str]:
@@ -242,17 +251,23 @@ def _body_as_bytes(body: object) -> bytes:
 
 def require_header(headers: Headers, name: str) -> str:
     """Return a required header. Reject a repeated one, which two parsers could read differently."""
-    pairs = headers.items() if hasattr(headers, "items") else headers
-    values: list[str] = []
-    for key, entry in pairs:
-        if _decode_if_bytes(key).lower() == name.lower():
-            raw_values = [entry] if isinstance(entry, str | bytes) else entry
-            values.extend(map(_decode_if_bytes, raw_values))
+    values = find_headers(headers, lambda key: key == name.lower())
     if not values:
         raise MissingHeaderError(f"there is no header {name}")
     if len(values) > 1:
         raise MalformedHeaderError(f"the header {name} appears {len(values)} times")
     return values[0]
+
+
+def find_headers(headers: Headers, is_wanted: Callable[[str], bool]) -> list[str]:
+    """Return the values of the headers whose names, in lower case, are wanted."""
+    pairs = headers.items() if hasattr(headers, "items") else headers
+    values: list[str] = []
+    for key, entry in pairs:
+        if is_wanted(_decode_if_bytes(key).lower()):
+            raw_values = [entry] if isinstance(entry, str | bytes) else entry
+            values.extend(map(_decode_if_bytes, raw_values))
+    return values
 
 
 def _decode_if_bytes(value: _StrOrBytes) -> str:
@@ -295,33 +310,36 @@ def _check_unix_seconds(text: str, name: str) -> str:
     return text
 
 
-def _any_hmac_matches(
+def _matching_hmac_keys(
     candidates: list[str],
     keys: list[bytes],
     signed: bytes,
     encoding: str,
     algorithm: str = "sha256",
-) -> bool:
+) -> list[bytes]:
     """Compare every signature with every key in constant time, without stopping at a match."""
-    matched = False
+    matching = []
     for key in keys:
         digest = hmac.digest(key, signed, algorithm)
         expected = digest.hex().encode() if encoding == "hex" else base64.b64encode(digest)
-        for candidate in candidates:
-            matched |= hmac.compare_digest(expected, candidate.encode("utf-8", "replace"))
-    return matched
+        matching += [
+            key
+            for candidate in candidates
+            if hmac.compare_digest(expected, candidate.encode("utf-8", "replace"))
+        ]
+    return matching
 
 
-def _matches_ed25519(signatures: list[str], public_keys: list[bytes], signed: bytes) -> bool:
-    """Return whether any Ed25519 signature was made with the private half of any key."""
+def _matches_ed25519(signatures: list[str], public_key: bytes, signed: bytes) -> bool:
+    """Return whether any Ed25519 signature was made with the key's private half."""
     from cryptography.exceptions import InvalidSignature  # noqa: PLC0415
     from cryptography.hazmat.primitives.asymmetric import ed25519  # noqa: PLC0415
 
-    for key in map(ed25519.Ed25519PublicKey.from_public_bytes, public_keys):
-        for signature in signatures[:_MAX_ED25519_SIGNATURES]:
-            with suppress(InvalidSignature, ValueError):
-                key.verify(base64.b64decode(signature, validate=True), signed)
-                return True
+    key = ed25519.Ed25519PublicKey.from_public_bytes(public_key)
+    for signature in signatures[:_MAX_ED25519_SIGNATURES]:
+        with suppress(InvalidSignature, ValueError):
+            key.verify(base64.b64decode(signature, validate=True), signed)
+            return True
     return False
 
 

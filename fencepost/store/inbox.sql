@@ -15,13 +15,17 @@ CREATE INDEX IF NOT EXISTS webhook_inbox_last_at ON webhook_inbox (last_at);
 END $$;
 
 -- name: record_request
-INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
--- The endpoint is passed as bytes, because the client encoding may lack a character.
-VALUES (convert_from(%(endpoint)s::bytea, 'UTF8'), %(webhook_id)s)
-    -- Waits for a concurrent transaction that inserted the same id, and inserts if that one rolls back.
-    ON CONFLICT (endpoint, webhook_id) DO UPDATE
-   SET requests = inbox.requests + 1, last_at = clock_timestamp()
-RETURNING inbox.requests = 1 AS is_first;
+WITH recorded AS (
+    INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
+    -- The names are passed as bytes, because the client encoding may lack a character.
+    SELECT json_array_elements_text(convert_from(%(names)s::bytea, 'UTF8')::json), %(webhook_id)s::text
+        -- Waits for a concurrent transaction that inserted the same id, and inserts if that one rolls back.
+        ON CONFLICT (endpoint, webhook_id) DO UPDATE
+       SET requests = inbox.requests + 1, last_at = clock_timestamp()
+    RETURNING inbox.requests = 1 AS is_new)
+-- An earlier row without an endpoint counts for all.
+SELECT bool_and(is_new) AND NOT EXISTS (SELECT FROM webhook_inbox WHERE endpoint = '' AND webhook_id = %(webhook_id)s::text)
+  FROM recorded;
 
 -- name: purge
 WITH old AS MATERIALIZED (

@@ -81,6 +81,7 @@ def test_released_producers_reach_a_released_receiver(
             assert run("producers/python", producer, "over the limit", "acme", "10001") == 1
         assert run("portal", "-c", PAY_IN_THE_SHOP) == 0
         with WorkerThread(Worker(settings(db_url))):
-            eventually(lambda: theirs.execute("SELECT FROM webhook_inbox").rowcount == 3, within=20)
+            handled = "SELECT DISTINCT webhook_id FROM webhook_inbox"
+            eventually(lambda: theirs.execute(handled).rowcount == 3, within=20)
         assert theirs.execute("SELECT * FROM payments").fetchall() == [("INV-1", 3)]
     assert records.value("SELECT count(*) FROM webhook_events") == 3
