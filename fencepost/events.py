@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
+from fnmatch import fnmatchcase
 from itertools import accumulate
 from typing import Any, Final, NoReturn
 from uuid import UUID
@@ -509,6 +510,19 @@ def check_event_type_globs(
                 " of characters",
             )
     return tuple(dict.fromkeys(str(value) for value in values))
+
+
+def globs_overlap(some: Sequence[str], others: Sequence[str]) -> bool:
+    """Return whether an event type may match a glob of each list."""
+
+    def overlap(one: str, other: str) -> bool:
+        if "*" in one and "*" in other:
+            return one.startswith(other.partition("*")[0]) or other.startswith(
+                one.partition("*")[0]
+            )
+        return fnmatchcase(one, other) or fnmatchcase(other, one)
+
+    return any(overlap(one, other) for one in some for other in others)
 
 
 def glob_to_sql_like(glob: str) -> str:

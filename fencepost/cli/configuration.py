@@ -109,13 +109,6 @@ def apply_command(
             print_to_stderr(line)
     for warning in plan.warnings:
         print_to_stderr(f"Warning: {warning}")
-    for added, twin in plan.likely_renames:
-        print_to_stderr(
-            escape_to_one_line(
-                f"Warning: {added!r} has the URL of {twin.name!r} ({twin.id}), so events may arrive"
-                " twice. If that one was renamed, use its name in the file."
-            )
-        )
     if plan.generated_secret_count and not dry_run:
         print_to_stderr(
             "Get each generated signing secret with: fencepost subscription reveal-secret NAME"

@@ -5,6 +5,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from fencepost.deliveries.unsent import UnsentScope
+from fencepost.events import globs_overlap
 from fencepost.models import Discard
 
 
@@ -22,7 +23,7 @@ class DiscardGap(NamedTuple):
 
     def concerns(self, globs: Sequence[str]) -> bool:
         """Return whether some of the discard's events may have one of these types."""
-        return any(_overlap(own, glob) for own in self.discard.filter["type"] for glob in globs)
+        return globs_overlap(self.discard.filter["type"], globs)
 
 
 def find_gaps(discards: Sequence[Discard]) -> Iterator[DiscardGap]:
@@ -41,9 +42,3 @@ def _fills(other: Discard, discard: Discard) -> bool:
         and outer.until >= inner.until
         and all(any(fnmatchcase(own, glob) for glob in outer.types) for own in inner.types)
     )
-
-
-def _overlap(one: str, other: str) -> bool:
-    if "*" in one and "*" in other:
-        return one.startswith(other.partition("*")[0]) or other.startswith(one.partition("*")[0])
-    return fnmatchcase(one, other) or fnmatchcase(other, one)

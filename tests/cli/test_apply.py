@@ -237,14 +237,15 @@ def test_text_that_looks_like_a_variable_survives_an_export(
 def test_a_dry_run_shows_the_difference_and_saves_nothing(apply, fencepost):
     apply(listing("name: a, max_in_flight: 4, headers: {X-Key: hush-1}", "name: b"))
     before = fencepost.run("export").stdout
-    changed = listing(f"name: a, headers: {{X-Key: hush-2}}, secret: {SECRET}", "name: c")
+    changed = listing(f"name: a, headers: {{X-Key: hush-2}}, secret: {SECRET}")
+    changed += f"  - {{name: c, url: '{URL}/v2'}}\n"
     assert apply(changed, "--dry-run", "--prune", "--exit-code", status=3).stdout == (
         "~ subscription a\n"
         "    max_in_flight: 4 -> (none)\n"
         "    headers.X-Key: •••• (changed)\n"
         "    secret: •••• (changed)\n"
         "+ subscription c\n"
-        f"    url: {URL}\n"
+        f"    url: {URL}/v2\n"
         "    event_types: *\n"
         "    retry_preset: three-days\n"
         "- subscription b\n"

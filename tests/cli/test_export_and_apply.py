@@ -96,7 +96,7 @@ def test_every_option_and_pause_survives_export_and_apply(
                 conventions,
                 share,
                 name=f"{number} {scheme} {share}",
-                url="https://a.example/",
+                url=f"https://a{number}.example/",
                 tenant=random.choice([None, "*", "acme"]),
                 signature_scheme=scheme,
             )

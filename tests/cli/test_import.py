@@ -480,10 +480,10 @@ def test_a_row_may_name_its_own_scheme(from_csv, fencepost, records):
     }
 
 
-def test_applying_again_warns_of_an_endpoint_that_was_renamed(from_csv, fencepost, records):
+def test_applying_again_does_not_double_an_endpoint_that_was_renamed(from_csv, fencepost, records):
     from_csv(PLAIN)
     apply = partial(fencepost.run, "apply", "-f", "imported.yaml")
-    assert "twice" not in apply().stderr
+    apply()
     records.conn.execute("UPDATE webhook_subscriptions SET name = 'ERP' WHERE tenant = 'acme'")
-    assert "has the URL of 'ERP'" in apply("--dry-run").stderr
-    assert "twice" not in apply("--dry-run", "--prune").stderr
+    assert "0 to add, 1 to update, 0 to remove" in apply("--dry-run").stdout
+    assert "0 to add, 1 to update, 0 to remove" in apply("--dry-run", "--prune").stdout

@@ -42,7 +42,7 @@ def fencepost(environ, db_url):
 @pytest.fixture
 def apply(fencepost, records):
     def run(**fields):
-        file = {"subscriptions": [{"name": "a", "url": URL, **fields}]}
+        file = {"subscriptions": [{"name": "a", "url": "https://applied.example/", **fields}]}
         fencepost.run("apply", "-f", "-", stdin=json.dumps(file), **SETTING)
         return stored(records)["a"]
 

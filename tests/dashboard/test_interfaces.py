@@ -68,7 +68,7 @@ def in_file(**fields):
     return {"subscriptions": [{"name": "orders", "tenant": "{tenant}", "url": URL} | fields]}
 
 
-NEW = {"name": "new", "tenant": "{tenant}", "url": URL, "user_agent": "Shop/1"}
+NEW = {"name": "new", "tenant": "{tenant}", "url": f"{URL}/v2", "user_agent": "Shop/1"}
 EDIT = {"filter": "payload.total>1", "success_text": "ok"}
 WHY = {"reason": "fixed"}
 IN_BULK = {"filter": {"tenant": "{tenant}", "discarded": "0"}, **WHY}
@@ -78,7 +78,7 @@ TYPE = {"event_types": [{"name": "{type}", "description": "Paid"}]}
 CASES = [
     Case(
         "subscription.add", "POST /subscriptions", NEW, "/subscriptions", in_portal=True,
-        command=f"subscription add new {URL} --tenant {{tenant}} --user-agent Shop/1 --json",
+        command=f"subscription add new {URL}/v2 --tenant {{tenant}} --user-agent Shop/1 --json",
         applied={"subscriptions": [NEW]},
     ),
     Case(

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
+from uuid import UUID
 
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
@@ -18,6 +19,7 @@ from fencepost.operations.configuration.reading import (
     ConfigFile,
     SectionEntry,
 )
+from fencepost.operations.configuration.renames import find_renames, require_plain_rename
 from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import parse_source_spec as read_source
 from fencepost.operations.subscriptions import add_validated_subscription, apply_validated_change
@@ -138,10 +140,6 @@ class Plan:
         self._started_sources: list[SourceSettings] = []  # the changed ones that are not paused
         self._replaced_sources: list[str] = []  # the names of those that are changed or removed
         self.generated_secret_count = 0  # the number of signing secrets to generate
-        self.likely_renames: list[tuple[str, Subscription]] = []
-        """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
-        # The names of the subscriptions that the plan adds, by tenant and URL.
-        self._added_names: dict[tuple[str | None, str], str] = {}
         self._ctx = ctx
         self._conn = ctx.conn
         self._file = file
@@ -386,40 +384,60 @@ class Plan:
         for sub in subs:
             if sub.id not in matched:
                 stored[sub.name, sub.tenant].append(sub)
-        owners: set[str | None] = {None, TENANT_WILDCARD}
-        for section in ("subscriptions", "alerts"):
-            for entry in self._file.sections.get(section, ()):
-                name = " ".join((entry.fields.get("name") or "").split())
-                owner = entry.fields.get("tenant")
-                owners.add(owner)
-                if entry in matches:
-                    old = matches[entry]
-                else:
-                    old = self._pop_matching_subscription(entry, stored[name, owner])
-                self._plan_subscription(section, entry, old, has_namesake=bool(stored[name, owner]))
-        unlisted = []
-        for sub in (sub for namesakes in stored.values() for sub in namesakes):
-            is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
-            is_covered &= (sub.name, sub.tenant) not in self._file.not_imported
-            is_covered &= section_for_subscription(sub.event_types) in self._file.sections
-            if prune and is_covered and self._imported.may_prune(sub):
-                run = partial(
-                    subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
+        olds: dict[SectionEntry, Subscription | None] = {}
+        for entry in self._file.subscriptions:
+            if entry in matches:
+                olds[entry] = matches[entry]
+            else:
+                olds[entry] = self._pop_matching_subscription(
+                    entry, stored[_name_and_tenant(entry)]
                 )
-                details = [f"url: {sub.endpoint_masked}"]
-                self._add_change(
-                    PlannedChange("remove", "subscription", sub.name, sub.tenant, details, 1, run)
-                )
-            elif not (prune and is_covered) and self._added_names and sub.tenant in owners:
-                unlisted.append(sub)
-        self._record_likely_renames(unlisted)
+        unlisted = [sub for namesakes in stored.values() for sub in namesakes]
+        pruned = self._choose_pruned(unlisted, tenant) if prune else {}
+        for section, globs in (("subscriptions", ["*"]), ("alerts", [ALERT_EVENT_TYPE_GLOB])):
+            entries = self._file.sections.get(section, ())
+            new = {
+                entry: entry.fields.get("event_types") or globs
+                for entry in entries
+                if not (olds[entry] or entry.fields.get("import_ids"))  # those ids decide
+            }
+            others = [s for s in unlisted if section_for_subscription(s.event_types) == section]
+            renames = find_renames(self._ctx, self._file, new, others, pruned.keys())
+            for entry in entries:
+                old = olds[entry] or renames.get(entry)
+                has_namesake = bool(stored[_name_and_tenant(entry)])
+                change = self._plan_subscription(section, entry, old, has_namesake=has_namesake)
+                if entry in renames and not pruned.pop(renames[entry].id, None) and change:
+                    require_plain_rename(self._file, entry, renames[entry], change.details)
+        self._plan_removals(list(pruned.values()))
 
-    def _record_likely_renames(self, unlisted: list[Subscription]) -> None:
-        """Record unlisted subscriptions with a new entry's tenant and URL, as likely renames."""
-        urls = unseal_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
-        for sub in unlisted:
-            if name := self._added_names.get((sub.tenant, urls.get(sub.id, ""))):
-                self.likely_renames.append((name, sub))
+    def _choose_pruned(
+        self, unlisted: list[Subscription], tenant: str | None
+    ) -> dict[UUID, Subscription]:
+        owners = {None, TENANT_WILDCARD}
+        owners |= {entry.fields.get("tenant") for entry in self._file.subscriptions}
+        return {
+            sub.id: sub
+            for sub in unlisted
+            if sub.tenant in (owners if tenant is None else {tenant})
+            and (sub.name, sub.tenant) not in self._file.not_imported
+            and section_for_subscription(sub.event_types) in self._file.sections
+            and self._imported.may_prune(sub)
+        }
+
+    def _plan_removals(self, subs: list[Subscription]) -> None:
+        counts = snapshot.count_unsent_deliveries(self._conn, [sub.id for sub in subs])
+        for sub in subs:
+            run = partial(subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor)
+            details = [f"url: {sub.endpoint_masked}"]
+            waiting, dead = counts[sub.id]
+            if waiting:
+                details.append(f"waiting deliveries that will never be sent: {waiting:,}")
+            if dead:
+                details.append(f"dead letters that can no longer be replayed: {dead:,}")
+            self._add_change(
+                PlannedChange("remove", "subscription", sub.name, sub.tenant, details, 1, run)
+            )
 
     def _pop_matching_subscription(
         self, entry: SectionEntry, namesakes: list[Subscription]
@@ -447,17 +465,17 @@ class Plan:
 
     def _plan_subscription(
         self, section: str, entry: SectionEntry, old: Subscription | None, *, has_namesake: bool
-    ) -> None:
+    ) -> PlannedChange | None:
         try:
             secrets = read_subscription_secrets(self._conn, self._keyring, old.id) if old else None
         except FencepostError as error:
             self._file.record_problem(entry.line, f"its stored secrets cannot be compared: {error}")
-            return
+            return None
         spec = self._validate_entry(
             entry, ["name", "url"], partial(self._parse_subscription_entry, section, old, secrets)
         )
         if spec is None:
-            return
+            return None
         terms = spec.terms
         self._check_duplicate_or_removed(
             entry, "subscription", terms.name, terms.tenant, entry.fields.get("id")
@@ -474,7 +492,6 @@ class Plan:
                 details.append(_UNKNOWN_SUBSCRIPTION_ID_NOTE)
             run = partial(self._insert_subscription, spec, state)
             self.generated_secret_count += spec.secret is None
-            self._added_names[terms.tenant, spec.endpoint.url] = terms.name
         else:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
             details = _describe_subscription_diff(old, secrets, spec, new_fields)
@@ -496,11 +513,11 @@ class Plan:
             if ids or old:
                 details.append(f"import_ids: {_format_plan_value(ids)}")
         action = "update" if old else "add"
-        self._add_change(
-            PlannedChange(
-                action, "subscription", terms.name, terms.tenant, details, entry.line, run
-            )
+        change = PlannedChange(
+            action, "subscription", terms.name, terms.tenant, details, entry.line, run
         )
+        self._add_change(change)
+        return change
 
     def _save_as_imported(self, save: Callable[[], Subscription], ids: list[str]) -> Subscription:
         sub = save()
@@ -584,6 +601,10 @@ class Plan:
             )
         self._set_subscription_state(old, state)
         return old
+
+
+def _name_and_tenant(entry: SectionEntry) -> tuple[str, str | None]:
+    return " ".join((entry.fields.get("name") or "").split()), entry.fields.get("tenant")
 
 
 def _wanted_subscription_state(state: str, fields: Mapping[str, Any]) -> str:

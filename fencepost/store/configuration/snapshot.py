@@ -66,3 +66,9 @@ def list_tenants_with_portal_contacts(conn: Connection[Any], tenant: str | None)
     """Return the ids of the tenants, or of this one, whose people have asked for e-mail."""
     rows = conn.execute(_SQL.list_tenants_with_portal_contacts, {"tenant": tenant})
     return [id_ for (id_,) in rows]
+
+
+def count_unsent_deliveries(conn: Connection[Any], ids: list[UUID]) -> dict[UUID, tuple[int, int]]:
+    """Return how many deliveries of each subscription wait, and how many are dead letters."""
+    rows = conn.execute(_SQL.count_unsent_deliveries, {"ids": ids})
+    return {id_: (waiting, dead) for id_, waiting, dead in rows}

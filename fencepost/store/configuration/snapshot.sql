@@ -30,3 +30,9 @@ SELECT DISTINCT s.id
 SELECT id FROM webhook_tenants
  WHERE portal_contacts <> jsonb_build_object() AND (%(tenant)s::text IS NULL OR id = %(tenant)s)
  ORDER BY id
+
+-- name: count_unsent_deliveries
+SELECT s.id,
+       (SELECT count(*) FROM webhook_deliveries d WHERE d.subscription_id = s.id AND {is_waiting}),
+       (SELECT count(*) FROM webhook_deliveries d WHERE d.subscription_id = s.id AND {is_undiscarded_dead_letter})
+  FROM unnest(%(ids)s::uuid[]) AS s(id)
