@@ -104,6 +104,7 @@ def installed(python: str, receiver: str) -> Iterator[Site]:
     ):
         settings = {
             "DATABASE_URL": server.url(),
+            "ENVIRONMENT": "bench",
             "KEYS": Keyring.generate_key_setting(),
             "ENDPOINT_KEYS": Keyring.generate_key_setting(),
             "SECRET_KEY": os.urandom(32).hex(),

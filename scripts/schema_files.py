@@ -131,5 +131,5 @@ def _parse(dump: str) -> Iterator[Entry]:
         if kind in {"INDEX", "STATISTICS"} and table:
             object_name = table[1]
         else:
-            object_name = re.split(r"\W", re.sub(r"^[A-Z]+ ", "", name))[0]
+            object_name = re.split(r"\W", re.sub(r"^[A-Z ]+ ", "", name))[0]
         yield Entry(object_name, kind, schema == views_of("public"), sql)

@@ -188,13 +188,14 @@ def endpoint_keyring() -> Keyring:
 
 @pytest.fixture
 def environ(tmp_path: Path) -> Environ:
-    """Builds an environment with keys and a temporary home, which allows loopback and HTTP."""
+    """Builds a named environment with keys and a temporary home. It allows loopback and HTTP."""
 
     def make(database_url: str | None = None, **settings: object) -> dict[str, str]:
         chosen: dict[str, object] = {
             "allow_http": True,
             "allow_networks": "127.0.0.0/8,::1/128",
             "endpoint_keys": ENDPOINT_KEYS,
+            "environment": "test",
             "home": tmp_path / "home",
             "keys": KEYS,
             "secret_key": SECRET_KEY,

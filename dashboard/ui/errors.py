@@ -130,13 +130,21 @@ def _error_page_navigation(status: int) -> dict[str, object]:
 
     A 429 or 503 skips the lookup, which would add to the load.
     """
-    data: dict[str, object] = {"has_selectable_tenants": False, "holds": ()}
+    data: dict[str, object] = {
+        "has_selectable_tenants": False,
+        "holds": (),
+        "database_environment_mismatch": None,
+    }
     if status not in {429, 503}:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
             if actor := g.get("actor") or auth.actor_from_session():
                 g.actor = actor
                 nav = layout.NavigationBarData()
-                data = {"has_selectable_tenants": nav.has_selectable_tenants, "holds": nav.holds}
+                data = {
+                    "has_selectable_tenants": nav.has_selectable_tenants,
+                    "holds": nav.holds,
+                    "database_environment_mismatch": nav.database_environment_mismatch,
+                }
     return data
 
 

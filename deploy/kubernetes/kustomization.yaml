@@ -1,4 +1,4 @@
-# A base for your overlay. It needs an image, a PostgreSQL and a Secret: see docs/guides/containers.md.
+# A base for your overlay. It needs an image, a PostgreSQL, a Secret and FENCEPOST_ENVIRONMENT: see docs/guides/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
@@ -13,8 +13,6 @@ configMapGenerator:
   - name: fencepost
     literals:
       - FENCEPOST_SCHEMA=webhooks
-      # Give each environment its own name, so that a copy of the database sends nothing.
-      - FENCEPOST_ENVIRONMENT=production
       # New subscriptions also retry the answers that a customer's proxy gives during a deploy.
       - FENCEPOST_RETRY_STATUSES=301,302,303,307,308,401,403,404,405
       - FENCEPOST_LOG_FORMAT=json

@@ -22,8 +22,9 @@ _skip_confirmation_option = click.option("--yes", is_flag=True, help="Do not ask
 def environment_command() -> None:
     """Say whether this database is the original or a copy.
 
-    The database remembers its FENCEPOST_ENVIRONMENT. Workers of another name send no request and no
-    mail until you run confirm or detach, with their name set and the login that migrates.
+    A database that was restored from a dump sends no request and no mail. Nor do workers whose
+    FENCEPOST_ENVIRONMENT is not the database's. Run confirm or detach then, with the workers' name
+    set and the login that migrates.
     """
 
 
@@ -35,7 +36,11 @@ def show(*, as_json: bool) -> None:
         environments = read_environments(db)
         outbound = environment.count_subscriptions_and_unsent(db.conn)
     if as_json:
-        facts = {"names": environments.names, "may_send": environments.is_accepted}
+        facts = {
+            "names": environments.names,
+            "restored": environments.is_restored,
+            "may_send": environments.is_accepted,
+        }
         print_json(facts | outbound._asdict())
         return
     print_name_value_lines(
@@ -43,6 +48,7 @@ def show(*, as_json: bool) -> None:
             "database of": format_environment_names(*environments.names)
             or "the first worker's environment",
             "this shell": format_environment_names(environments.name),
+            "restored": environments.is_restored,
             "may send": environments.is_accepted,
             "subscriptions": outbound.subscriptions,
             "waiting events": outbound.events,
@@ -65,7 +71,9 @@ def confirm_command(*, only: bool, yes: bool) -> None:
     """Declare this the same installation, so that workers of this name send to its customers."""
 
     def confirm(before: AcceptedEnvironments) -> None:
-        print_to_stderr(f"This database belongs to {format_environment_names(*before.names)}.")
+        info = db.conn.info
+        owner = format_environment_names(*before.names or [""])
+        print_to_stderr(f"The database {info.dbname} at {info.host} belongs to {owner}.")
         print_to_stderr(str(environment.count_subscriptions_and_unsent(db.conn)))
         require_typed_confirmation("send from it to the real endpoints", "send", yes=yes)
 

@@ -6,7 +6,7 @@ from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session, audit_actor_name
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations import first_access, migrations, release, split
+from fencepost.operations import environments, first_access, migrations, release, split
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 
@@ -53,9 +53,11 @@ def migrate_command(*, split_fleet: bool, despite_missing_keys: bool, **flags: b
 
     Adds the user of FENCEPOST_ADMIN_PASSWORD and the token FENCEPOST_ADMIN_TOKEN, if they are new.
 
-    The database user must own the database, and may need CREATEROLE the first time.
+    It needs FENCEPOST_ENVIRONMENT. The database user must own the database, and may need CREATEROLE
+    the first time.
     """
     configured = Settings.load(program="migrate")
+    environments.require_name(configured)
     upcoming = release.load_new_settings() if configured.platform else None
     if upcoming:
         click.echo(f"The web process will answer for {', '.join(upcoming.trusted_hosts)}.")

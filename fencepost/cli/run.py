@@ -42,6 +42,10 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     if transport is not None:
         environ["FENCEPOST_TRANSPORT"] = transport
     settings = Settings.load(environ, require=("keys", "endpoint_keys"), program="worker")
+    if not settings.environment:
+        from fencepost.operations.environments import require_name  # noqa: PLC0415 - large
+
+        require_name(settings)
     name_arguments = [] if name is None else ["--name", name]
     argv = argv_to_run_module("fencepost.worker", *name_arguments)
     if processes > 1:

@@ -39,7 +39,7 @@ from fencepost.store.connections import read_single_login
 @click.option(
     "--environment",
     metavar="NAME",
-    help="The name of this environment. Default: ask; for a new installation, production.",
+    help="The name of this environment. Default: ask.",
 )
 @click.option(
     "--schema", metavar="NAME", help="Default: the schema that holds Fencepost, or else webhooks."
@@ -126,14 +126,12 @@ def _parse_url(text: str) -> str:
         raise SettingsError(f"the database's URL {error}") from None
 
 
-def _ask_environment(is_installed: bool) -> str:  # noqa: FBT001 - a callback
-    """Assume nothing of a database that has Fencepost, which may be a copy of production."""
-    default = None if is_installed else "production"
-    if sys.stdin.isatty():
-        return str(click.prompt("Name of this environment", default=default))
-    if default is None:
-        raise click.UsageError("the database has Fencepost already; give its --environment")
-    return default
+def _ask_environment(advice: str) -> str:
+    """Offer no default, because two environments that took it could not tell their copies apart."""
+    if not sys.stdin.isatty():
+        raise click.UsageError(f"give this environment's name with --environment. {advice}")
+    click.echo(advice)
+    return str(click.prompt("Name of this environment"))
 
 
 def _run_doctor() -> bool:

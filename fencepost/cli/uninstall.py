@@ -64,7 +64,8 @@ def _print_objects_to_drop(
     click.echo(f"In the schema {schema} of the database {database}, this drops:")
     for kind in uninstall.OBJECT_KIND_DROP_ORDER:
         addresses = [each.address for each in objects if each.kind == kind]
-        click.echo(f"  {len(addresses)} {kind.lower()}s")
+        plural = "" if len(addresses) == 1 else "s"
+        click.echo(f"  {len(addresses)} {kind.lower()}{plural}")
         if with_names:
             click.echo("\n".join(f"    {requote(address)}" for address in addresses))
     for name in sorted({schema, views_of(schema)} - {"public"}):

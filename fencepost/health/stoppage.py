@@ -8,7 +8,9 @@ from fencepost.health.diagnosis import UnhealthySubscriptions
 from fencepost.health.status import InstallationStatus
 from fencepost.relay.sources import Source
 
-Stoppage = Literal["database", "no_worker", "hold", "outage", "source", "blocked", "stuck"]
+Stoppage = Literal[
+    "database", "restored", "no_worker", "hold", "outage", "source", "blocked", "stuck"
+]
 
 _DEPLOY_TIME: Final = timedelta(seconds=90)
 """How long a deploy may leave us without a worker. Nothing that is younger counts."""

@@ -52,20 +52,9 @@ def migrate_and_store_settings(
 
 
 def _register_environment_name(conn: Connection[Any], name: str, say: _Say) -> None:
-    before = environment.read_accepted_environments(conn, name)
     names = environment.record_environment_if_accepted(conn, name)
-    if name not in names:
+    if name not in (names or ()):
         say(
             f"Note: {environment.explain_environment_mismatch(name, names)};"
             f" {environment.ENVIRONMENT_MISMATCH_ADVICE}"
-        )
-    elif (
-        before
-        and not before.names
-        and environment.count_subscriptions_and_unsent(conn).subscriptions
-    ):
-        say(
-            "Note: this database had no name, and now belongs to"
-            f" {environment.format_environment_names(name)}. If it is a copy, start no worker"
-            " before: fencepost environment detach --force"
         )

@@ -12,10 +12,7 @@ from fencepost.operations.checks.keys import check_stored_data, check_workers_ca
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.installation.environment import (
-    format_environment_names,
-    read_accepted_environments,
-)
+from fencepost.store.installation.environment import judge_name
 from fencepost.store.installation.setup import list_installations
 from fencepost.store.schema import current_revision, head_revision
 
@@ -45,18 +42,11 @@ def check_against_database(
         return  # the roles are missing: the migration makes them, or says why it cannot
     # The tables may be missing, older than 0.5.0, or restored without their rights.
     with conn, suppress(UndefinedTable, UndefinedFunction, UndefinedColumn, InsufficientPrivilege):
-        environments = read_accepted_environments(conn, settings.environment)
-        if environments is None:
-            return
-        if not environments.is_accepted and not settings.environment:
-            names = format_environment_names(*environments.names)
-            raise SettingsError(
-                f"FENCEPOST_ENVIRONMENT: set it, or nothing is sent; the database is of {names}"
-            )
+        verdict = judge_name(conn, settings.environment)
         # A copy sends nothing, and should not have the original's keys.
-        if environments.is_accepted and not despite_missing_keys:
+        if verdict and verdict.is_accepted and not despite_missing_keys:
             rings = _load_keyrings(settings, say)
-            _refuse_on(check_stored_data(conn, *rings, is_detached=environments.is_detached))
+            _refuse_on(check_stored_data(conn, *rings, is_detached=verdict.is_detached))
             # An upgrade of the schema shuts the running workers out, so their keys do not matter.
             if beside_old_workers and current_revision(conn) == head_revision():
                 _refuse_on(check_workers_can_decrypt(conn, *rings))

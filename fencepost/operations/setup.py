@@ -20,7 +20,7 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.errors import ConflictError, DatabaseUnavailableError, SettingsError
 from fencepost.local import readiness, units
-from fencepost.operations import release
+from fencepost.operations import environments, release
 from fencepost.operations.connections import open_cli_connection
 from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.settings import SETTING_DEFINITIONS, Settings, host
@@ -65,13 +65,13 @@ class Choices:
     """What an administrator decides.
 
     Attributes:
-        ask_environment: returns the environment's name, given whether Fencepost is installed.
+        ask_environment: returns the environment's name, given advice on how to choose it.
     """
 
     owner_url: str
     schema: str | None
     environment: str | None
-    ask_environment: Callable[[bool], str]
+    ask_environment: Callable[[str], str]
     without_roles: bool
     despite_missing_keys: bool
 
@@ -94,6 +94,7 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
             wanted |= dict(sorted(stored.items() - defaults))
         new = {name: text for name, text in wanted.items() if text and name not in configured}
         settings = _check_settings(new, choices.owner_url, say)
+        environments.require_name(settings)
         _warn_of_changed_rules(stored, settings, say)
         if is_joining and not host.path_of(_NOT_STARTED_YET).exists():
             say(_advise_on_joining())
@@ -172,10 +173,11 @@ def _choose_settings(
     wanted = {"FENCEPOST_SCHEMA": schema, "FENCEPOST_ENVIRONMENT": choices.environment}
     environment = configured.get("FENCEPOST_ENVIRONMENT")
     _refuse_change("FENCEPOST_ENVIRONMENT", environment, choices.environment)
+    if not (environment or choices.environment):
+        advice = environments.advise_on_name(choices.owner_url, schema)
+        wanted["FENCEPOST_ENVIRONMENT"] = choices.ask_environment(advice)
     # An installation that runs here already keeps its behaviour.
     if not (is_installed and host.has_file("database-url")):
-        if not (environment or choices.environment):
-            wanted["FENCEPOST_ENVIRONMENT"] = choices.ask_environment(is_installed)
         wanted["FENCEPOST_RETRY_STATUSES"] = ",".join(map(str, ENDPOINT_STATUSES))
     return wanted
 

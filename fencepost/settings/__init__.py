@@ -202,8 +202,8 @@ class Settings:
     )
     environment: str = declare_setting(
         read.parse_display_label,
-        "A name such as `production`, shown on every page. Workers send nothing from [a database"
-        " that has another name](../guides/copies.md)",
+        "This environment's own name, such as `production`, which every page shows. `migrate` and"
+        " `worker` need it. It keeps [a copy of the database](../guides/copies.md) from sending",
         default="",
     )
     notice: read.TextWithLink = declare_setting(

@@ -207,10 +207,11 @@ w.state <> 'stopped' AND w.beat_at > fencepost_now() - interval '1 minute'
 w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s
 
 -- name: is_environment_accepted
--- Whether the database accepts the worker's environment.
+-- Whether the database accepts the worker's environment, and is no unconfirmed copy.
 -- Every statement that claims work checks this, because a restore can replace the database under a running worker.
 (%(environment)s::text IS NULL
- OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
+ OR EXISTS (SELECT FROM webhook_environment e
+             WHERE e.is_only_row AND %(environment)s = ANY (e.names) AND NOT webhook_is_restored()))
 
 -- name: is_from_another_cluster
 -- Whether p, the row of webhook_rollup_progress, was restored from a cluster with higher transaction ids: the next id

@@ -5,7 +5,12 @@
 INSERT INTO webhook_alerts_evaluated SELECT WHERE NOT EXISTS (SELECT FROM webhook_alerts_evaluated);
 INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS (SELECT FROM webhook_catalogue_version);
 INSERT INTO webhook_dead_groups_counted SELECT WHERE NOT EXISTS (SELECT FROM webhook_dead_groups_counted);
-INSERT INTO webhook_environment SELECT WHERE NOT EXISTS (SELECT FROM webhook_environment);
+DO $$ BEGIN IF webhook_read_origin() IS NULL THEN REFRESH MATERIALIZED VIEW webhook_origin; END IF; END $$;
+-- A database that has lost this row, but not its subscriptions or sources, may be a copy.
+INSERT INTO webhook_environment (origin)
+SELECT (SELECT webhook_read_origin()
+         WHERE NOT EXISTS (SELECT FROM webhook_subscriptions) AND NOT EXISTS (SELECT FROM webhook_sources))
+ WHERE NOT EXISTS (SELECT FROM webhook_environment);
 INSERT INTO webhook_forgotten_figures SELECT WHERE NOT EXISTS (SELECT FROM webhook_forgotten_figures);
 INSERT INTO webhook_incident_progress SELECT WHERE NOT EXISTS (SELECT FROM webhook_incident_progress);
 INSERT INTO webhook_publish_settings SELECT WHERE NOT EXISTS (SELECT FROM webhook_publish_settings);

@@ -1,18 +1,65 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- The values of FENCEPOST_ENVIRONMENT whose workers may send from this database.
---   is_detached  it is a copy that was made safe
---   instance     where a program with one of these names last ran
+--   is_detached   it is a copy that was made safe
+--   instance      where a program with one of these names last ran
+--   origin        the id in webhook_origin when the database was installed, confirmed or detached
+--   database_oid  differs in a database that has this one as its template; NULL until the first name is recorded
 CREATE TABLE webhook_environment (
     is_only_row boolean DEFAULT true NOT NULL,
     names text[] DEFAULT '{}'::text[] NOT NULL,
     is_detached boolean DEFAULT false NOT NULL,
     instance text,
+    origin uuid,
+    database_oid oid,
     CONSTRAINT webhook_environment_is_only_row_check CHECK (is_only_row)
 );
 ALTER TABLE ONLY webhook_environment
     ADD CONSTRAINT webhook_environment_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_environment TO fencepost_worker;
+
+
+-- A random id. A dump does not hold it, so every restore draws another. A restart, a failover and pg_upgrade keep it.
+-- So does a job that refreshes all materialized views, since only a restore turns off check_function_bodies.
+CREATE MATERIALIZED VIEW webhook_origin AS
+ SELECT COALESCE(
+        CASE
+            WHEN (current_setting('check_function_bodies'::text))::boolean THEN webhook_read_origin()
+            ELSE NULL::uuid
+        END, gen_random_uuid()) AS id
+  WITH NO DATA;
+
+
+-- Returns that id, or NULL until a restore has drawn it.
+CREATE FUNCTION webhook_read_origin() RETURNS uuid
+    LANGUAGE plpgsql STABLE
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF (SELECT c.relispopulated FROM pg_class c WHERE c.oid = to_regclass('webhook_origin')) THEN
+        RETURN (SELECT o.id FROM webhook_origin o);
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_read_origin() FROM PUBLIC;
+
+
+-- Whether this is a copy that nobody has confirmed or detached.
+CREATE FUNCTION webhook_is_restored() RETURNS boolean
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM webhook_environment e
+         WHERE e.is_only_row
+           AND ((e.origin = webhook_read_origin()) IS NOT TRUE
+                OR e.database_oid <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())));
+END $$;
+REVOKE ALL ON FUNCTION webhook_is_restored() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_tenant;
+GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_worker;
 
 
 -- Differs in any copy of this database, and after a restart.
@@ -25,7 +72,7 @@ $$;
 REVOKE ALL ON FUNCTION fencepost_instance() FROM PUBLIC;
 
 
--- Accepts a known name and the first one. While it is unnamed, the original also accepts new names.
+-- Accepts a known name and the first one. While it is unnamed, the original also accepts one in place of none.
 CREATE FUNCTION webhook_accepts_environment(name text) RETURNS boolean
     LANGUAGE sql STABLE
     SET search_path TO 'public', 'pg_temp'
@@ -38,16 +85,19 @@ $$;
 REVOKE ALL ON FUNCTION webhook_accepts_environment(name text) FROM PUBLIC;
 
 
--- Records a name if it is accepted, and returns all names.
+-- Records a name if it is accepted, and returns the names whose workers may send. A restored database returns none.
 CREATE FUNCTION webhook_join_environment(name text) RETURNS text[]
     LANGUAGE sql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
 UPDATE webhook_environment e
-   SET names = array_remove(e.names, name) || name, instance = fencepost_instance()
- WHERE (name <> ALL (e.names) OR e.instance IS DISTINCT FROM fencepost_instance())
-   AND webhook_accepts_environment(name);
-SELECT e.names FROM webhook_environment e;
+   SET names = CASE WHEN name = ANY (e.names) THEN e.names ELSE ARRAY[name] END,
+       instance = fencepost_instance(),
+       database_oid = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
+ WHERE (name <> ALL (e.names) OR e.instance IS DISTINCT FROM fencepost_instance() OR e.database_oid IS NULL)
+   AND webhook_accepts_environment(name)
+   AND NOT webhook_is_restored();
+SELECT CASE WHEN webhook_is_restored() THEN '{}' ELSE e.names END FROM webhook_environment e;
 $$;
 REVOKE ALL ON FUNCTION webhook_join_environment(name text) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_join_environment(name text) TO fencepost_worker;

@@ -470,6 +470,20 @@ SELECT name = ANY (e.names)
   FROM webhook_environment e
 $$;
 
+CREATE OR REPLACE FUNCTION webhook_join_environment(name text) RETURNS text[]
+    LANGUAGE sql SECURITY DEFINER
+    SET search_path FROM CURRENT
+    AS $$
+UPDATE webhook_environment e
+   SET names = CASE WHEN name = ANY (e.names) THEN e.names ELSE ARRAY[name] END,
+       instance = fencepost_instance(),
+       database_oid = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
+ WHERE (name <> ALL (e.names) OR e.instance IS DISTINCT FROM fencepost_instance() OR e.database_oid IS NULL)
+   AND webhook_accepts_environment(name)
+   AND NOT webhook_is_restored();
+SELECT CASE WHEN webhook_is_restored() THEN '{}' ELSE e.names END FROM webhook_environment e;
+$$;
+
 DROP FUNCTION webhook_read_environment;
 CREATE FUNCTION webhook_read_environment(
     name text, silence interval) RETURNS TABLE(names text[], is_detached boolean, is_accepted boolean, held text[],

@@ -4,6 +4,7 @@ ALTER TABLE webhook_replays DROP nodes;
 ALTER TABLE webhook_replay_parts DROP fraction;
 ALTER TABLE webhook_discards DROP nodes;
 ALTER TABLE webhook_environment DROP is_open;
+UPDATE webhook_environment SET names = array_remove(names, '') WHERE names <> '{""}';
 DROP FUNCTION webhook_worker_revisions;
 
 -- A running dashboard of 0.8.0 reads serves_from only when a column is missing. So each credential's hash gets one new

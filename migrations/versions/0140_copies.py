@@ -1,8 +1,14 @@
-"""Reserved."""
+"""The database can tell that it was restored from a dump.
+
+Locks: ACCESS EXCLUSIVE on the environment, for a catalog change.
+"""
+
+from fencepost.store.schema import execute_sql
 
 revision = "0140"
 down_revision = "0139"
 
 
 def upgrade() -> None:
-    """Nothing yet."""
+    """Programs of 0.8.0 keep running."""
+    execute_sql("0140_copies.sql")

@@ -51,7 +51,8 @@ class Host:
         options = {"capture_output": True, "text": True, "input": ""} | options
         return subprocess.run(command, env=self.environ, cwd=self.root, check=False, **options)
 
-    def setup(self, url, *flags):
+    def setup(self, url, *flags, name="production"):
+        flags = (f"--environment={name}", *flags) if name else flags
         return self.run("setup", "--database-url-file", "-", *flags, input=f"\ufeff{url}\r\n")
 
     def write(self, **files):
@@ -127,7 +128,7 @@ def test_on_a_terminal_it_asks_twice_and_prints_a_link(host, empty_url):
     ours, theirs = pty.openpty()
     command = [sys.executable, "-m", "fencepost", "setup"]
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
-    answers = {"(not shown): ": empty_url, "[production]: ": "staging"}
+    answers = {"(not shown): ": empty_url, "this environment: ": "staging"}
     shown = ""
     with subprocess.Popen(command, env=host.environ, start_new_session=True, **streams) as process:
         os.close(theirs)
@@ -175,8 +176,8 @@ def test_it_makes_no_keys_for_data_that_has_some_and_takes_the_copied_ones(
     assert (refused.returncode, read_files(host.root)) == (1, {})
 
     host.write(keys=keys["endpoint_keys"], endpoint_keys=keys["keys"], database_url="\n")
-    assert "--environment" in host.setup(db_url).stderr, "the database may be a copy"
-    assert "cannot be decrypted" in host.setup(db_url, "--environment", "production").stderr
+    assert "--environment" in host.setup(db_url, name=None).stderr, "the database may be a copy"
+    assert "cannot be decrypted" in host.setup(db_url).stderr
     assert "restart" not in (host.root / "systemctl").read_text()
 
     host.write(**keys, database_url=db_url)
@@ -185,6 +186,18 @@ def test_it_makes_no_keys_for_data_that_has_some_and_takes_the_copied_ones(
     assert "orders" in host.run("subscription", "list").stdout
     assert "has another URL" in host.setup(f"{db_url}&connect_timeout=9").stderr
     assert "edit that" in host.setup(db_url, "--schema", "other").stderr
+
+
+def test_it_takes_no_name_by_default_or_from_the_database(host, empty_url, db_url, keys):
+    assert "--environment" in host.setup(empty_url, name=None).stderr
+    assert not host.folder.exists()
+
+    run(db_url, "SELECT webhook_join_environment('live')")
+    host.write(**keys, database_url=db_url)
+    files = read_files(host.root)
+    refused = host.setup(db_url, name=None)
+    assert ('"live"' in refused.stderr, refused.returncode) == (True, 2)
+    assert read_files(host.root) == files
 
 
 def test_it_changes_no_file_that_the_guide_of_0_6_0_made(host, db_url, keys):

@@ -42,7 +42,7 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
         (root / ".fencepost/postgres").mkdir(parents=True)  # as after `make demo`
         (root / "url").write_text(server.url())
         here = {
-            "bin/fencepost setup": "bin/fencepost setup --database-url-file url",
+            "bin/fencepost setup": "bin/fencepost setup --database-url-file url --environment live",
             "/opt/": f"{root}/opt/",
             "/etc/": f"{root}/etc/",
             "'.[": f"'{wheel}[",

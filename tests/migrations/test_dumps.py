@@ -111,6 +111,8 @@ def test_a_releases_database_opens_whole_and_sends_what_waited(
             eventually(lambda: dump.arrived(tunnel) >= expected and not run(admin, UNFINISHED))
             assert dump.arrived(tunnel) == expected
 
+        assert client.get("/statusz").json == {"status": "stopped", "code": "restored"}
+        fencepost("environment", "confirm", "--yes")
         with WorkerThread(Worker(settings(url, **chosen))):
             check_sent("waiting")
             for hold in dump.record["holds"]:

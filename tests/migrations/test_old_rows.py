@@ -97,9 +97,9 @@ def test_a_database_of_0_4_0_keeps_the_environments_that_used_it_and_takes_no_ot
     assert [accepts(url, name) for name in ("staging", "eu", "us")] == [False, True, True]
 
 
-def test_a_database_of_0_4_0_without_a_name_takes_the_first_one(restored):
+def test_a_database_of_0_4_0_may_be_a_copy_and_takes_no_name_by_itself(restored):
     migrate(url := restored("0.4.0"))
-    assert [accepts(url, name) for name in ("eu", "us")] == [True, False]
+    assert not accepts(url, "eu")
 
 
 def test_the_migration_keeps_what_other_roles_were_granted(restored):

@@ -142,6 +142,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
     allowed = {
         "worker": {
             "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
+            "webhook_is_restored",
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
             "webhook_prune_tokens", "webhook_correct_future_times",
@@ -159,6 +160,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
             "webhook_listen", "webhook_closed_types",
             "webhook_closed_periods", "webhook_read_environment", "webhook_has_older_publisher",
+            "webhook_is_restored",
             "webhook_is_compressing", "webhook_set_portal_contact",
         },
     }  # fmt: skip
@@ -174,6 +176,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "webhook_publish_calls",
         "webhook_set_portal_contact",  # as a member of the tenants' role
         "webhook_read_environment",
+        "webhook_is_restored",
         "webhook_listen",
         "webhook_closed_periods",
         "webhook_has_older_publisher",

@@ -65,6 +65,7 @@ def list_types(tunnel):
 
 def start_workers(stack, fleet, settings):
     for name in NODES:
+        fleet.command(name, "environment", "confirm", "--yes")
         worker = Worker(settings(fleet.urls[name], **FLEET.settings(fleet.tunnel)))
         stack.enter_context(WorkerThread(worker))
 

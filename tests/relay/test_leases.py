@@ -79,6 +79,19 @@ def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ou
     assert (relay._source.link, app.count()) == (None, 1)  # noqa: SLF001
 
 
+def test_a_restored_database_relays_no_rows(app, ours, records):
+    ours.add(app.url)
+    records.conn.execute("UPDATE webhook_environment SET names = '{production}'")
+    relay = ours.relay(environment="production")
+    ours.drain(relay)
+    records.conn.execute("UPDATE webhook_environment SET origin = gen_random_uuid()")
+    app.insert()
+    relay()
+    assert (ours.event_ids(), app.count()) == ([], 1)
+    records.conn.execute("UPDATE webhook_sources SET lease_expires_at = now() - interval '1 hour'")
+    assert ours.take_lease("b", environment="production") is None
+
+
 def test_worker_of_another_environment_relays_no_rows(app, ours, records):
     ours.add(app.url)
     records.conn.execute("UPDATE webhook_environment SET names = '{production}'")

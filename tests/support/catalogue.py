@@ -201,6 +201,8 @@ FAULTS: Final = read("""
   worker/sending/known_failures: c07 unknown scheme or ciphertext version uses no attempt
 30 is restored to an earlier moment | its files are copied, and put back while workers run
   system/chaos/restore: events sent after the backup are resent and processed once
+  system/guest/copies: dump on another server sends nothing until it is confirmed
+  system/guest/copies: restore under a running worker stops its claims at once
 53 fails over to a standby | an immediate stop; the standby has every commit, or lacks the last ones
   system/chaos/failover: with a synchronous standby nothing acknowledged is lost
   system/chaos/failover: old holder is fenced out when failover reissues its fencing token

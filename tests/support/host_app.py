@@ -108,6 +108,9 @@ class Guest:
         self.command(url, "migrate")
         self.subscribe(url, self.receiver, *options)
 
+    def confirm(self, url, **settings):
+        self.command(url, "environment", "confirm", "--yes", **settings)
+
     def subscribe(self, url, receiver, *options, **settings):
         arguments = ("subscription", "add", "shop", receiver.url, "--tenant", "acme", *options)
         self.command(url, *arguments, **settings)

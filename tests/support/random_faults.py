@@ -36,6 +36,7 @@ def environ_of(url: str, keys: str, endpoint_keys: str, folder: Path) -> dict[st
         "FENCEPOST_DATABASE_URL": url,
         "FENCEPOST_KEYS": keys,
         "FENCEPOST_ENDPOINT_KEYS": endpoint_keys,
+        "FENCEPOST_ENVIRONMENT": "test",
         "FENCEPOST_ALLOW_HTTP": "1",
         "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
         "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",

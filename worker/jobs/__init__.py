@@ -73,16 +73,16 @@ class BackgroundJobSupervisor:
 
     def __init__(self, environment: str) -> None:
         self.wrong_environment: str | None = None
-        """How the database's environment differs from ours, or None if jobs may run."""
+        """Why the database may be a copy, or None if jobs may run."""
         self.failing: dict[str, str] = {}
         """The last error of each job that keeps failing."""
         self._environment = environment
 
-    def pause_if_wrong_environment(self, names: Sequence[str]) -> None:
+    def pause_if_wrong_environment(self, names: Sequence[str] | None) -> None:
         """Pause all jobs unless the database lists this worker's environment in ``names``."""
         mismatch = (
             None
-            if self._environment in names
+            if names and self._environment in names
             else explain_environment_mismatch(self._environment, names)
         )
         if mismatch and mismatch != self.wrong_environment:

@@ -60,7 +60,7 @@ class HeartbeatStep:
         abort: Callable[[Lease], None],
         describe: Callable[[], HeartbeatReport],
         clock: Callable[[], float],
-        on_environments: Callable[[Sequence[str]], None] = lambda _names: None,
+        on_environments: Callable[[Sequence[str] | None], None] = lambda _names: None,
     ) -> None:
         self.schema_error: SchemaError | None = None
         self._on_environments = on_environments

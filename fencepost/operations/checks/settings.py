@@ -90,7 +90,7 @@ def check_publish_limits_match(
 def check_environment_name(
     environments: environment.AcceptedEnvironments | None,
 ) -> Iterator[DoctorFinding]:
-    """Check that the database belongs to this environment, and that a copy would not send."""
+    """Check that the database belongs to this environment, and is no unconfirmed copy."""
     if environments is None:
         yield problem("environment", "it is not recorded", "fencepost migrate")
         return
@@ -99,12 +99,6 @@ def check_environment_name(
     if environments.mismatch_message:
         yield problem(
             "environment", environments.mismatch_message, environment.ENVIRONMENT_MISMATCH_ADVICE
-        )
-    elif "" in environments.names and any(environments.names):
-        yield warning(
-            "environment",
-            f"{message}, so a worker without a name would send from a copy",
-            "once all workers have the name: fencepost environment confirm --only",
         )
     else:
         yield ok("environment", message)

@@ -1,14 +1,15 @@
-"""The values of ``FENCEPOST_ENVIRONMENT`` under which workers may send from this database.
+"""Whether workers may send from this database, or it may be a copy.
 
-A copy of the database still lists the original's environments, so workers of another environment
-send nothing from it. A promoted standby has the same workers, and needs no change.
+A restored dump gives itself away, and sends nothing under any name. A physical clone looks like a
+promoted standby, which must go on sending. But it still lists the original's values of
+``FENCEPOST_ENVIRONMENT``, so workers of another environment send nothing from it.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from psycopg import Connection
+from psycopg import Connection, sql
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.queries import load_named_statements
@@ -20,6 +21,10 @@ ENVIRONMENT_MISMATCH_ADVICE: Final = (
     "if this is the same installation, run: fencepost environment confirm;"
     " if it is a copy: fencepost environment detach"
 )
+_RESTORED_MESSAGE: Final = (
+    "this database appears to be a restored dump or another copy, so it sends no request and no"
+    " mail"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +32,7 @@ class AcceptedEnvironments:
     """The environments that a database accepts, as seen from environment ``name`` (may be empty).
 
     Attributes:
+        is_restored: it is a copy that nobody has confirmed or detached, so no worker may send.
         is_accepted: a worker of environment ``name`` may send.
         wrong_environments: the environments of the running workers that may not send.
         is_sending: a worker that may send is running on this database, not just on its original.
@@ -35,6 +41,7 @@ class AcceptedEnvironments:
     name: str
     names: Sequence[str]
     is_detached: bool
+    is_restored: bool
     is_accepted: bool
     wrong_environments: Sequence[str]
     is_sending: bool
@@ -42,11 +49,20 @@ class AcceptedEnvironments:
     @property
     def mismatch_message(self) -> str | None:
         """Why workers are not allowed to send, or None if they are."""
+        if self.is_restored:
+            return _RESTORED_MESSAGE
         if self.wrong_environments:
             return explain_environment_mismatch(self.wrong_environments[0], self.names)
         if self.is_accepted or self.is_sending:
             return None
         return explain_environment_mismatch(self.name, self.names)
+
+
+class NameVerdict(NamedTuple):
+    """Whether a database accepts a name, restored or not, and whether it was ever detached."""
+
+    is_accepted: bool
+    is_detached: bool
 
 
 class SubscriptionAndUnsentCounts(NamedTuple):
@@ -69,13 +85,15 @@ def format_environment_names(*names: str) -> str:
     return " and ".join(f'"{name}"' if name else "an unnamed environment" for name in names)
 
 
-def explain_environment_mismatch(name: str, names: Sequence[str]) -> str:
-    """Return why a worker of environment ``name`` may not send."""
-    if not names:
+def explain_environment_mismatch(name: str, names: Sequence[str] | None) -> str:
+    """Return why a worker of environment ``name`` may not send, while those of ``names`` may."""
+    if names is None:
         return (
             "the database has no record of its environment; unless it is being restored, run:"
             " fencepost migrate"
         )
+    if not names:
+        return _RESTORED_MESSAGE
     return (
         f"this database belongs to {format_environment_names(*names)} and may be a copy, so"
         f" workers of {format_environment_names(name)} (FENCEPOST_ENVIRONMENT) send no request and"
@@ -83,9 +101,28 @@ def explain_environment_mismatch(name: str, names: Sequence[str]) -> str:
     )
 
 
-def record_environment_if_accepted(conn: Connection[Any], name: str) -> Sequence[str]:
-    """Record an environment name if the database accepts it, and return all accepted names."""
-    return fetch_value(conn, _SQL.record_environment_if_accepted, {"name": name}) or ()
+def record_environment_if_accepted(conn: Connection[Any], name: str) -> Sequence[str] | None:
+    """Record an environment name if the database accepts it, and return the names that may send.
+
+    A restored database has none. The result is None if a restore has not written them yet.
+    """
+    return fetch_value(conn, _SQL.record_environment_if_accepted, {"name": name})
+
+
+def is_restored(conn: Connection[Any]) -> bool:
+    """Return whether the database is a copy that nobody has confirmed or detached."""
+    return bool(fetch_value(conn, _SQL.is_restored))
+
+
+def list_stored_names(conn: Connection[Any], schema: str) -> list[str]:
+    """Return an installation's names. This works before a migration, with the owner's rights."""
+    query = sql.SQL(_SQL.list_stored_names).format(schema=sql.Identifier(schema))
+    return [name for (name,) in conn.execute(query)]
+
+
+def judge_name(conn: Connection[Any], name: str) -> NameVerdict | None:
+    """Return what the database says to a name. This works before a migration, as the owner."""
+    return fetch_one(conn, NameVerdict, _SQL.judge_name, {"name": name})
 
 
 def read_accepted_environments(conn: Connection[Any], name: str) -> AcceptedEnvironments | None:
@@ -106,8 +143,10 @@ def count_subscriptions_and_unsent(conn: Connection[Any]) -> SubscriptionAndUnse
 def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> None:
     """Let workers whose ``FENCEPOST_ENVIRONMENT`` is ``name`` send from this database.
 
-    With ``is_only``, no other name stays accepted. It needs the owner role.
+    It no longer counts as restored. With ``is_only``, no other name stays accepted. It needs the
+    owner role.
     """
+    conn.execute(_SQL.draw_origin_if_missing)
     conn.execute(_SQL.accept_environment, {"name": name, "is_only": is_only})
 
 

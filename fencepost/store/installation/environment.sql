@@ -4,13 +4,30 @@
 SELECT webhook_join_environment(%(name)s)
 
 -- name: read_accepted_environments
-SELECT %(name)s::text AS name, e.names, e.is_detached, e.is_accepted, e.held AS wrong_environments,
-       e.is_sending
+SELECT %(name)s::text AS name, e.names, e.is_detached, is_restored, e.is_accepted AND NOT is_restored AS is_accepted,
+       e.held AS wrong_environments, e.is_sending AND NOT is_restored AS is_sending
   FROM webhook_read_environment(%(name)s, %(silence)s) e
+ CROSS JOIN webhook_is_restored() is_restored
+
+-- name: is_restored
+SELECT webhook_is_restored()
+
+-- name: list_stored_names
+SELECT unnest(array_remove(names, '')) FROM {schema}.webhook_environment
+
+-- name: judge_name
+SELECT webhook_accepts_environment(%(name)s) AS is_accepted, is_detached FROM webhook_environment
+
+-- name: draw_origin_if_missing
+-- A database that logical replication has filled has none.
+DO $$ BEGIN IF webhook_read_origin() IS NULL THEN REFRESH MATERIALIZED VIEW webhook_origin; END IF; END $$
 
 -- name: accept_environment
+-- A name takes the place of none, or else a worker without one would send from a clone.
 UPDATE webhook_environment e
-   SET names = CASE WHEN %(is_only)s THEN '{}' ELSE array_remove(e.names, %(name)s) END || %(name)s::text
+   SET names = CASE WHEN %(is_only)s THEN '{}' ELSE array_remove(array_remove(e.names, ''), %(name)s) END || %(name)s::text,
+       origin = webhook_read_origin(),
+       database_oid = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
 
 -- name: count_subscriptions_and_unsent
 SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS subscriptions,

@@ -28,7 +28,14 @@ FIRST_VERSION_WITH_MAINTAIN: Final = 170000
 
 _TENANT_VIEWS_TOML_SECTION: Final = "tenant_views"
 _PRIVILEGE_PATTERN: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
-_ALTER_OWNER_KIND_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
+_ALTER_OWNER_KIND_ORDER: Final = (
+    "FUNCTION",
+    "VIEW",
+    "MATERIALIZED VIEW",
+    "STATISTICS",
+    "SEQUENCE",
+    "TABLE",
+)
 """Tables change owner last, because functions and views access them with their owner's rights."""
 
 
@@ -191,7 +198,7 @@ def _read_grants_in_database(
     conn: Connection[Any], objects: Sequence[SchemaObject]
 ) -> Iterator[Grant]:
     functions = {each.oid: each for each in objects if each.kind == "FUNCTION"}
-    relations = {each.oid: each for each in objects if each.kind in {"TABLE", "VIEW", "SEQUENCE"}}
+    relations = {each.oid: each for each in objects if each.is_relation}
     params = {"functions": list(functions), "relations": list(relations)}
     for oid, role, privilege, column in conn.execute(_SQL.read_grants_in_database, params):
         by_oid = functions if privilege == "EXECUTE" else relations

@@ -22,7 +22,8 @@ _SQL: Final = load_named_statements("installation/objects.sql")
 ALEMBIC_VERSION_TABLE: Final = "fencepost_schema_version"
 
 _CREATE_OR_DROP_PATTERN: Final = re.compile(
-    r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)", re.MULTILINE
+    r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED |MATERIALIZED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)",
+    re.MULTILINE,
 )
 _RENAME_PATTERN: Final = re.compile(r"^ALTER TABLE (\w+) RENAME TO (\w+)", re.MULTILINE)
 
@@ -39,7 +40,7 @@ class SchemaObject:
     """
 
     oid: int
-    kind: Literal["TABLE", "VIEW", "SEQUENCE", "FUNCTION", "STATISTICS"]
+    kind: Literal["TABLE", "VIEW", "MATERIALIZED VIEW", "SEQUENCE", "FUNCTION", "STATISTICS"]
     name: str
     address: str
     owner: str
@@ -54,9 +55,14 @@ class SchemaObject:
         return self.due_owner == "fencepost_owner"
 
     @property
+    def is_relation(self) -> bool:
+        """Whether a query can read from it."""
+        return self.kind not in {"FUNCTION", "STATISTICS"}
+
+    @property
     def object_type_in_grant(self) -> str:
         """The keyword for this kind of object in GRANT and REVOKE."""
-        return "TABLE" if self.kind == "VIEW" else self.kind
+        return "TABLE" if self.kind.endswith("VIEW") else self.kind
 
 
 def list_installed_objects(conn: Connection[Any], schema: str, revision: str) -> list[SchemaObject]:

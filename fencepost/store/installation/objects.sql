@@ -14,11 +14,12 @@ identities AS (
      WHERE d.classid = 'pg_class'::regclass AND d.deptype = 'i'
 ),
 found AS (
-    SELECT c.oid, CASE c.relkind WHEN 'v' THEN 'VIEW' WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END AS kind,
+    SELECT c.oid,
+           CASE c.relkind WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END AS kind,
            c.relnamespace AS namespace, c.relname AS name, '' AS arguments, c.relowner AS owner,
            c.relkind = 'S' AND c.oid IN (SELECT oid FROM identities) AS is_identity
       FROM pg_class c
-     WHERE c.relkind IN ('r', 'p', 'v', 'S')
+     WHERE c.relkind IN ('r', 'p', 'v', 'm', 'S')
        AND c.oid IN (SELECT oid FROM named
                      UNION SELECT oid FROM identities
                      UNION SELECT i.inhrelid FROM pg_inherits i JOIN named t ON t.oid = i.inhparent)

@@ -15,7 +15,7 @@ from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("installation/uninstall.sql")
 
-OBJECT_KIND_DROP_ORDER: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
+OBJECT_KIND_DROP_ORDER: Final = ("VIEW", "MATERIALIZED VIEW", "TABLE", "FUNCTION", "SEQUENCE")
 """The order in which objects are dropped. Indexes, triggers and statistics go with their tables."""
 
 
@@ -68,8 +68,9 @@ def drop_installed_objects(
             conn.execute(_SQL.lock_tables_against_writes)
             require_installation_unused(conn, schema)
         for kind in OBJECT_KIND_DROP_ORDER:
-            addresses = (one.address for one in objects if one.kind == kind and not one.is_identity)
-            conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())
+            addresses = [one.address for one in objects if one.kind == kind and not one.is_identity]
+            if addresses:
+                conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())
         without_roles.unmark(conn, schema)
 
     try:

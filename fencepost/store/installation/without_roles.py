@@ -41,11 +41,7 @@ def list_unhidden_tables(
     conn: Connection[Any], schema: str, objects: Sequence[SchemaObject]
 ) -> set[str]:
     """Return the tables, views and sequences that a bound request could read whole."""
-    relations = [
-        each
-        for each in objects
-        if each.kind in {"TABLE", "VIEW", "SEQUENCE"} and not each.has_roles
-    ]
+    relations = [each for each in objects if each.is_relation and not each.has_roles]
     views = {each.name for each in relations if each.is_for_tenants}
     return {each.name for each in relations} - views - _list_types(conn, schema)
 

@@ -87,14 +87,14 @@ class RunningWorker(NamedTuple):
     failing_jobs: Mapping[str, str]
 
 
-def record_heartbeat(conn: Connection[Any], report: HeartbeatReport) -> Sequence[str]:
-    """Record a worker's heartbeat, and return the environments that the database belongs to."""
+def record_heartbeat(conn: Connection[Any], report: HeartbeatReport) -> Sequence[str] | None:
+    """Record a worker's heartbeat, and return what ``record_environment_if_accepted`` does."""
     params = asdict(report) | {
         "revision": head_revision(),
         "conventions": Jsonb(report.conventions),
         "failing_jobs": Jsonb(report.failing_jobs),
     }
-    return fetch_value(conn, _SQL.record_heartbeat, params) or ()
+    return fetch_value(conn, _SQL.record_heartbeat, params)
 
 
 def has_work_to_poll_for(conn: Connection[Any]) -> bool:

@@ -22,6 +22,20 @@ def test_pages_show_a_banner_until_the_environment_is_accepted(viewer, records):
     assert BANNER not in viewer.get("/overview").text
 
 
+def test_a_restored_database_says_so_on_every_page_until_it_is_confirmed(app, viewer, records):
+    environment.record_environment_if_accepted(records.conn, "staging")
+    records.beat()  # as the original's worker left it
+    records.conn.execute("UPDATE webhook_environment SET origin = gen_random_uuid()")
+    for path in ("/overview", "/deliveries", "/settings", "/no-such-page"):
+        assert "restored" in viewer.get(path).text.partition(BANNER)[2]
+    headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
+    assert BANNER in app.test_client().get("/deliveries", headers=headers).text
+    status = viewer.get("/statusz")
+    assert (status.status_code, status.json["code"]) == (503, "restored")
+    environment.accept_environment(records.conn, "staging", is_only=False)
+    assert BANNER not in viewer.get("/overview").text
+
+
 def test_banner_names_a_workers_unaccepted_environment(viewer, records):
     environment.record_environment_if_accepted(records.conn, "staging")
     records.beat()

@@ -117,6 +117,7 @@ def test_bulk_actions_finish_after_a_restore_into_another_cluster(
             link.close()
             assert bulk.get_bulk_action(db, Replay, started.id).requeued == 1
         restore_dump(superuser_url, other)
+        there.run("environment", "confirm", "--yes")
 
         receiver.script = in_turn(200)
         with psycopg.connect(other.superuser_url()) as db:

@@ -178,7 +178,7 @@ def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
         url = stack.enter_context(fresh_database("template0"))
         receiver = stack.enter_context(Receiver(Answer(delay=0.01)))
         today = environ(url, lease_seconds=6)
-        before = of_release(PREVIOUS, today)
+        before = of_release(PREVIOUS, environ(url, lease_seconds=6, environment=None))
         migrate_as(before, tmp_path / "migrate.log")
         add = partial(output_of, before, "subscription", "add")
         add("plain", f"{receiver.url}/plain")

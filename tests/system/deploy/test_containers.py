@@ -90,7 +90,8 @@ def clone(tmp_path):
         shutil.copytree(ROOT / name, tmp_path / name)
     subprocess.run([tmp_path / "scripts/secrets.sh"], check=True)
     with (tmp_path / "deploy/compose/settings.env").open("a") as settings:
-        print(*FOR_THE_RECEIVER, sep="\n", file=settings)
+        name = re.search(r"echo (\S+) >> settings.env", MANUAL)[1]
+        print(name, *FOR_THE_RECEIVER, sep="\n", file=settings)
     overlay = yaml.safe_load(re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1])
     overlay["configMapGenerator"][0]["literals"] += FOR_THE_RECEIVER
     (tmp_path / "production").mkdir()

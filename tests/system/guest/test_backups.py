@@ -48,6 +48,7 @@ def test_restored_dump_works_without_migrate(guest, url, empty_url, restore, fla
         if "--clean" in flags:
             restore(url, target)
         restore(url, target, *flags.split())
+    guest.confirm(empty_url)
     with guest.serving(empty_url):
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 
@@ -61,6 +62,7 @@ def test_dump_restored_without_owners_or_grants_works_after_migrate(
         restore(url, target, *flags.split())
     run(target, "ALTER TABLE invoices OWNER TO fencepost")
     guest.command(target, "migrate")
+    guest.confirm(target)
     with guest.serving(empty_url):
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 
@@ -72,6 +74,7 @@ def test_dump_restored_on_a_server_without_our_roles_works_after_migrate(
     with guest.serving(url):
         restore(url, target, "--no-owner", "--no-acl")
     guest.command(target, "migrate")
+    guest.confirm(target)
     with guest.serving(target) as application:
         application.goes_on()
 

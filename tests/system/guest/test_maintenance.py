@@ -84,6 +84,7 @@ def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
     unfinished = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
     with Tunnel() as tunnel, Application(url), psycopg.connect(url, autocommit=True) as conn:
         chosen = dump.settings(tunnel)
+        guest.confirm(url, **chosen)
         guest.command(url, "subscription", "resume", "gone", **chosen)
         with guest.worker(url, **chosen):
             eventually(lambda: dump.arrived(tunnel) >= dump.deliveries("waiting"))

@@ -21,6 +21,7 @@ def test_the_owner_restores_a_data_only_dump(guest, url, empty_url, tmp_path, mo
     for line in re.findall(r"^\$ (pg_restore .*)", page, re.MULTILINE):
         tool(*shlex.split(line.replace("$NEW", empty_url)))
     guest.command(empty_url, "migrate")
+    guest.confirm(empty_url)
     deliveries = "SELECT id FROM webhook_deliveries ORDER BY id"
     assert run(empty_url, deliveries) == run(url, deliveries)
     with guest.serving(empty_url):
@@ -32,6 +33,7 @@ def test_the_owner_restores_a_whole_dump_and_dumps_the_roles(guest, url, empty_u
     assert "fencepost_owner" in tool("pg_dumpall", "-d", url, "--roles-only", "--no-role-passwords")
     restore(url, empty_url, "--no-owner", "--no-acl")
     guest.command(empty_url, "migrate")
+    guest.confirm(empty_url)
     with guest.serving(empty_url):
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 

@@ -79,6 +79,8 @@ def test_replication_survives_retention_and_the_subscriber_takes_over(
     pass_time(green.records.conn, 41 * DAY)
     counters = "SELECT sequencename, last_value FROM pg_sequences WHERE sequencename ~ '_id_seq'"
     assert dict(green.rows(counters)) == dict(blue.rows(counters))
+    assert green.value("SELECT webhook_is_restored()")
+    guest.confirm(green.url)
     with guest.serving(green.url):
         dead_letter_and_replay(guest, green.url)
 

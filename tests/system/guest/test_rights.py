@@ -34,6 +34,7 @@ def test_doctor_reports_and_migrate_repairs_a_restore_without_grants(
     with Application(empty_url):
         assert "Restored" in guest.command(empty_url, "migrate").stderr
     assert rights(empty_url) == rights(url)
+    guest.confirm(empty_url)
     with guest.serving(empty_url):
         assert trouble(guest, empty_url) == []
         assert "Restored" not in guest.command(empty_url, "migrate").stderr

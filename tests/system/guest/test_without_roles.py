@@ -56,6 +56,7 @@ def test_it_is_installed_dumped_restored_and_given_roles(guest, start_plain_serv
     assert_confined(url)
     assert any("PUBLIC" in each for each in problems(guest, url))
     guest.command(url, "migrate")
+    guest.confirm(url)
     assert problems(guest, url) == []
 
     with guest.serving(url) as application:
@@ -71,6 +72,7 @@ def test_a_dump_with_roles_moves_in_and_is_uninstalled(guest, url, start_plain_s
     target = start_plain_server("plain").url()
     restore(url, target, "--no-owner", "--no-acl")
     guest.command(target, "migrate", "--without-roles")
+    guest.confirm(target)
     assert_confined(target)
     with guest.serving(target):
         pass

@@ -57,7 +57,7 @@ def machine(tmp_path_factory):
         refusal = machine.run(f"! {setup} && ! test -e /etc/fencepost")
         machine.run(re.search(r"chmod .*", refusal)[0])
         machine.run(neighbours(client_id))
-        machine.setup_output = machine.run(on_a_terminal(setup, url, ""))
+        machine.setup_output = machine.run(on_a_terminal(setup, url, "production"))
         # What this network asks for: private addresses, its own CA, and nginx.
         machine.run(
             secret
