@@ -103,7 +103,7 @@ def _read_schemas(source: str | os.PathLike[str] | Mapping[str, Any]) -> dict[st
         contents = parse_event_types_file(json.dumps(source).encode())
     else:
         contents = parse_event_types_file(Path(source).read_bytes(), path=Path(source))
-    schemas = ((name, fields["schema"]) for name, fields in contents.types.items())
+    schemas = ((name, fields.get("schema")) for name, fields in contents.types.items())
     return {name: compile_schema(schema) for name, schema in schemas if schema is not None}
 
 

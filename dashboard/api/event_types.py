@@ -54,7 +54,7 @@ def add_event_type(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedCatal
 def import_event_types() -> shapes.ImportResult:
     """Add or update all the types in a file of up to 16 MB, or none.
 
-    Other types stay. So does a type's `validation`, unless the file or the parameter sets it.
+    Other types stay, and so does each field that the file does not mention.
     """
     flag = request.args.get("dry_run", "0")
     if flag not in {"0", "1", "false", "true"}:

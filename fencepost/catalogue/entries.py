@@ -105,7 +105,8 @@ class ImportFileContents:
 
     types: dict[str, dict[str, Any]]
     warnings: list[str]
-    removes_schemas: bool = True  # importing a type without a schema deletes its saved schema
+    # By type, an example that is put together from those of its schema's properties.
+    built_examples: dict[str, Any] = dataclasses.field(default_factory=dict)
     # By type, the other tool's mark from which its privacy comes, such as x-internal.
     marks: dict[str, str] = dataclasses.field(default_factory=dict)
 
@@ -119,6 +120,9 @@ class ImportResult:
     unchanged: list[str]
     warnings: list[str]
     dry_run: bool
+    changed_fields: dict[str, list[str]] = dataclasses.field(
+        default_factory=dict
+    )  # by updated type
 
     def __str__(self) -> str:
         added, updated, unchanged = map(len, (self.added, self.updated, self.unchanged))

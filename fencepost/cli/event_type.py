@@ -70,7 +70,7 @@ def import_(
 ) -> None:
     """Add or update all the types in a file, or none.
 
-    Other types stay. So does a type's validation, unless the file or --validation sets it.
+    Other types stay, and so does each field that the file does not mention.
 
     FILE, or - for stdin, is YAML or JSON of up to 16 MB: OpenAPI 3, AsyncAPI 2 or 3, or:
 
@@ -98,9 +98,10 @@ def import_(
     if as_json:
         print_json(json_from_attributes(shapes.ImportResult, result))
         return
-    for sign, names in (("+", result.added), ("~", result.updated)):
-        for name in names:
-            click.echo(f"{sign} {name}")
+    for name in result.added:
+        click.echo(f"+ {name}")
+    for name, fields in result.changed_fields.items():
+        click.echo(f"~ {name}: {', '.join(fields)}")
     for warning in result.warnings:
         print_to_stderr(f"warning: {escape_to_one_line(warning)}")
     click.echo(result)

@@ -108,6 +108,7 @@ class ImportResult(TypedDict):
 
     added: list[str]
     updated: list[str]
+    changed_fields: Annotated[dict[str, list[str]], Meta(description="for each updated type")]
     unchanged: list[str]
     warnings: list[str]
     dry_run: bool

@@ -114,7 +114,7 @@ def test_callbacks_and_callback_shaped_webhooks_are_imported():
 
 
 def test_a_missing_schema_warns_and_a_missing_name_is_rejected():
-    assert "gets no schema" in read({"webhooks": {"a": {"post": {}}}}).warnings[0]
+    assert "no schema is imported" in read({"webhooks": {"a": {"post": {}}}}).warnings[0]
     with pytest.raises(InvalidInputError, match="give it an operationId"):
         read({"webhooks": {"Order paid": sends({})}})
 
@@ -236,5 +236,5 @@ def test_property_examples_are_combined_only_if_the_result_is_valid(required, ha
         "again": {"$ref": "#"},
     }
     contents = read({"webhooks": {"a": sends({"required": [required], "properties": properties})}})
-    assert contents.types["a"]["example"] == ({"id": 7, "tags": ["a"]} if has_example else None)
+    assert contents.built_examples.get("a") == ({"id": 7, "tags": ["a"]} if has_example else None)
     assert contents.warnings == []

@@ -1,9 +1,8 @@
-"""``event-type import`` with markers such as ``x-internal``, which make new types private."""
-
-import shlex
+"""``event-type import`` with markers such as ``x-internal``, which make types private."""
 
 import pytest
 
+from fencepost.store.sending import fanout
 from support.commands import Commands
 
 
@@ -11,9 +10,7 @@ from support.commands import Commands
     ("mark", "private"),
     [("x-internal: true", (True, None)), ("x-svix-feature-flag: beta", (False, "beta"))],
 )
-def test_marker_makes_a_new_type_private_and_only_warns_for_a_stored_type(
-    environ, db_url, tmp_path, mark, private
-):
+def test_marker_makes_a_new_and_a_stored_type_private(environ, db_url, tmp_path, mark, private):
     fencepost = Commands(environ, db_url)
     file = tmp_path / "openapi.yaml"
 
@@ -30,19 +27,28 @@ def test_marker_makes_a_new_type_private_and_only_warns_for_a_stored_type(
     file.write_text("webhooks: {stored: {post: {MARK}}, new: {post: {MARK}}}".replace("MARK", mark))
     about_stored, about_new = warnings()
     assert about_new.startswith("new: it is marked")
-    assert (privacy("stored"), privacy("new")) == ((False, "paid"), private)
-    fencepost.run(*shlex.split(about_stored.partition("run: fencepost ")[2]))
-    assert (privacy("stored"), warnings()) == (private, [])
+    assert about_stored.startswith("stored: it is marked")
+    assert (privacy("stored"), privacy("new"), warnings()) == (private, private, [])
 
 
-def test_subscribed_type_stays_public_and_a_removed_marker_warns(fencepost, tmp_path):
-    entry = "subscriptions: [{name: a, tenant: acme, url: 'https://a.example', event_types: used}]"
-    fencepost.run("apply", "-f-", stdin=entry)
-    file = tmp_path / "openapi.yaml"
-    for mark in ("x-internal: true", ""):
-        file.write_text("webhooks: {used: {post: {M}}, new: {post: {M}}}".replace("M", mark))
-        warnings = fencepost.json("event-type", "import", str(file))["warnings"]
-    (advice,) = (each for each in warnings if "stays private" in each)
+@pytest.mark.parametrize("mark", ["", "x-internal: false", "x-svix-feature-flag: beta"])
+def test_no_marker_opens_an_internal_type(fencepost, mark):
+    for each in ("x-internal: true", mark):
+        file = "webhooks: {a: {post: {MARK}}}".replace("MARK", each)
+        ran = fencepost.run("event-type", "import", "-", stdin=file)
+    assert fencepost.json("event-type", "show", "a")["internal"]
+    (advice,) = (each for each in ran.stderr.splitlines() if "stays private" in each)
     fencepost.run(*advice.partition("run: fencepost ")[2].split())
-    for name in ("used", "new"):
-        assert not fencepost.json("event-type", "show", name)["internal"]
+    assert not fencepost.json("event-type", "show", "a")["internal"]
+
+
+def test_customer_gets_no_event_of_a_stored_type_that_an_import_marks(fencepost, records):
+    records.subscription("theirs", tenant="acme", event_types=["used"])
+    ours = records.subscription("ours", tenant="*")
+    for mark in ("", "x-internal: true"):
+        file = "webhooks: {used: {post: {MARK}}}".replace("MARK", mark)
+        fencepost.run("event-type", "import", "-", stdin=file)
+    records.conn.execute("SELECT webhook_publish('used', '{}', tenant => 'acme')")
+    rows = fanout.read_outbox(records.conn, 9)
+    fanout.fan_out(records.conn, [(row, None) for row in rows], worker_id="a")
+    assert records.value("SELECT array_agg(subscription_id) FROM webhook_deliveries") == [ours.id]

@@ -33,9 +33,10 @@ FILE_TOO_LARGE_MESSAGE: Final = (
 _MAX_IMPORTED_EVENT_TYPES: Final = 5000
 # The total for all imported types. It can exceed the file's size: shared schemas are copied.
 _MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000
-_EVENT_TYPE_FIELD_DEFAULTS: Final = {
-    "description": "", "group": "", "example": None, "schema": None, "deprecated": False,
+_VALUES_FOR_NULL: Final = {
+    "description": "", "group": "", "label": "", "example": None, "schema": None,
 }  # fmt: skip
+_BUILT_EXAMPLE: Final = object()  # the key of an example that the file does not give as a whole
 _BOOLEAN_BY_WORD: Final = {"yes": True, "on": True, "no": False, "off": False}
 _HTTP_METHODS: Final = ("post", "put", "patch", "get", "delete")
 _PAYLOAD_KEYS_NAMING_EVENT_TYPE: Final = ("type", "event_type", "eventType", "event")
@@ -43,8 +44,8 @@ _NO_TYPE_NAME_MESSAGE: Final = "has no name that an event type can have, such as
 _JSON_SCHEMA_DRAFT_7_URI: Final = "http://json-schema.org/draft-07/schema#"
 _SUPPORTED_SCHEMA_FORMAT_REGEX: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
-type EventTypeNodesAndFields = Iterator[tuple[DocumentNode, dict[str, Any]]]
-"""For each event type, its node in the document and its unvalidated fields."""
+type EventTypeNodesAndFields = Iterator[tuple[DocumentNode, dict[Any, Any]]]
+"""For each event type, its node in the document and the unvalidated fields that it mentions."""
 
 
 def parse_event_types_file(
@@ -71,12 +72,13 @@ def parse_event_types_file(
         document = ReferencedFileLoader(data, path).root
     except ValueError as error:
         raise InvalidInputError("file", str(error)) from None
-    contents = ImportFileContents({}, [], removes_schemas=False)
+    contents = ImportFileContents({}, [])
     size = 0
     names = _EventTypeNameChooser(name_from, contents.warnings)
     root = DocumentNode(document.value, document)
     marks = PrivacyMarks(root)
     for node, raw_fields in _find_event_types(root, names, marks, contents.warnings):
+        built_example = raw_fields.pop(_BUILT_EXAMPLE, None)
         try:
             fields = _repair_schema_and_validate(raw_fields, contents.warnings)
         except InvalidInputError as error:
@@ -84,8 +86,11 @@ def parse_event_types_file(
         name = fields["name"]
         if name in contents.types:
             raise node.make_error(f"{name} is described twice")
-        contents.types[name] = fields if fields["schema"] is None else fields | validation_fields
-        size += len(json.dumps(fields))
+        has_schema = fields.get("schema") is not None
+        contents.types[name] = fields | validation_fields if has_schema else fields
+        if built_example is not None and "example" not in fields:
+            contents.built_examples[name] = built_example
+        size += len(json.dumps([fields, built_example]))
         if len(contents.types) > _MAX_IMPORTED_EVENT_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
             raise node.make_error(
                 f"over {_MAX_IMPORTED_EVENT_TYPES} types or 30 MB of schemas; split the file"
@@ -104,15 +109,15 @@ def parse_event_types_file(
 
 def _repair_schema_and_validate(raw_fields: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
     dropped_patterns: list[str] = []
-    fields = _EVENT_TYPE_FIELD_DEFAULTS | raw_fields
-    fields = check_event_type_fields(
-        fields | {"schema": repair_schema(fields["schema"], dropped_patterns.append)}
-    )
+    if "schema" in raw_fields:
+        repaired = repair_schema(raw_fields["schema"], dropped_patterns.append)
+        raw_fields = raw_fields | {"schema": repaired}
+    fields = check_event_type_fields(raw_fields)
     warnings += (
         f"{fields['name']}: the pattern {pattern[:100]!r} is unusable, so it is left out"
         for pattern in dict.fromkeys(dropped_patterns)
     )
-    if problem := example_mismatch_warning(fields["example"], fields["schema"]):
+    if problem := example_mismatch_warning(fields.get("example"), fields.get("schema")):
         warnings.append(f"{fields['name']}: {problem}")
     return fields
 
@@ -182,16 +187,14 @@ def _find_event_types(
 def _read_native_format_types(types: DocumentNode) -> EventTypeNodesAndFields:
     for node in types.children():
         name = node.path[-1] if isinstance(types.value, dict) else None
-        fields = {key: value for key, value in node.as_mapping().items() if value is not None}
-        yield (
-            node,
-            {
-                "name": name,
-                **fields,
-                "schema": bundle_schema(node["schema"]),
-                **_read_deprecation_flag(node),
-            },
-        )
+        fields = {
+            key: _VALUES_FOR_NULL[key] if value is None else value
+            for key, value in node.as_mapping().items()
+            if value is not None or key in _VALUES_FOR_NULL
+        }
+        if "schema" in fields:
+            fields["schema"] = bundle_schema(node["schema"])
+        yield node, {"name": name, **fields, **_read_deprecation_flag(node)}
 
 
 def _read_openapi_types(
@@ -209,7 +212,7 @@ def _read_openapi_types(
             first = fields_by_name.setdefault(str(fields["name"]), fields)
             if first is fields:
                 yield link, fields
-            elif first["schema"] != fields["schema"]:
+            elif first.get("schema") != fields.get("schema"):
                 warnings.append(f"{link}: skipped, because {fields['name']} is described already")
 
 
@@ -247,7 +250,7 @@ def _openapi_webhook_to_types(
         schema = bundle_schema(media["schema"])
         if schema is None:
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
-            warnings.append(f"{link}: {why}, so it gets no schema")
+            warnings.append(f"{link}: {why}, so no schema is imported")
         keys = [link.key_or_file_stem.strip("/"), operation["operationId"].as_string_or_empty()]
         # A callback's path items would all get its name, so prefer each one's operationId.
         if len(items) > 1:
@@ -260,10 +263,12 @@ def _openapi_webhook_to_types(
         example = media["example"] or media["examples"].first_child().follow_refs()["value"]
         yield {
             "name": name,
-            "description": _first_available_description(operation, item, body),
-            "group": operation["tags"].first_child().as_string_or_empty(),
-            "example": _given_or_built_example(example, schema),
-            "schema": schema,
+            **_without_blanks(
+                description=_first_available_description(operation, item, body),
+                group=operation["tags"].first_child().as_string_or_empty(),
+                schema=schema,
+            ),
+            **_given_or_built_example(example, schema),
             **_read_deprecation_flag(operation),
             **operation["x-fencepost"].as_mapping(),
         }
@@ -331,7 +336,7 @@ def _asyncapi_operation_to_types(
         message = _merge_traits(link.follow_refs())
         fields = _asyncapi_message_to_fields(message, operation, warnings)
         candidates = _message_name_candidates(link, message, operation)
-        if name := names.choose_name(message, candidates, fields["schema"]):
+        if name := names.choose_name(message, candidates, fields.get("schema")):
             marks.note(name, link, message, *parents)
             yield message, {"name": name, **fields}
         else:
@@ -348,10 +353,13 @@ def _asyncapi_operation_to_types(
         warnings.append(
             f"{operation.node}: {len(unnamed)} messages have no `name`, so all become {name}"
         )
-        fields["description"] = _first_available_description(operation.node, operation.channel)
-        schemas = [each["schema"] for _, each in unnamed]
+        schemas = [each.get("schema") for _, each in unnamed]
         options = [_with_schema_id(schema, number) for number, schema in enumerate(schemas)]
-        fields["schema"] = None if None in schemas else {"anyOf": options}
+        fields = {key: fields[key] for key in fields if key not in {"description", "schema"}}
+        fields |= _without_blanks(
+            description=_first_available_description(operation.node, operation.channel),
+            schema=None if None in schemas else {"anyOf": options},
+        )
     yield message, {"name": name, **fields}
 
 
@@ -427,20 +435,26 @@ def _asyncapi_message_to_fields(
     if _SUPPORTED_SCHEMA_FORMAT_REGEX.search(language):
         schema = bundle_schema(payload)
     else:
-        warnings.append(f"{message}: {language[:100]} is not JSON Schema, so it gets no schema")
+        warnings.append(f"{message}: {language[:100]} is not JSON Schema, so no schema is imported")
     if isinstance(schema, dict) and "2020-12" not in language:
         schema = {"$schema": _JSON_SCHEMA_DRAFT_7_URI, **schema}
     tag = (message["tags"] or operation.node["tags"] or operation.channel["tags"]).first_child()
     return {
-        "description": _first_available_description(message, operation.node, operation.channel),
-        "group": tag.follow_refs()["name"].as_string_or_empty(),
-        "example": _given_or_built_example(
+        **_without_blanks(
+            description=_first_available_description(message, operation.node, operation.channel),
+            group=tag.follow_refs()["name"].as_string_or_empty(),
+            schema=schema,
+        ),
+        **_given_or_built_example(
             message["examples"].first_child().follow_refs()["payload"], schema
         ),
-        "schema": schema,
         **_read_deprecation_flag(message),
         **message["x-fencepost"].as_mapping(),
     }
+
+
+def _without_blanks(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value not in (None, "")}
 
 
 def _first_available_description(*nodes: DocumentNode) -> str:
@@ -458,17 +472,16 @@ def _read_deprecation_flag(node: DocumentNode) -> dict[str, object]:
     return {"deprecated": _BOOLEAN_BY_WORD.get(str(flag.value).lower(), flag.value)} if flag else {}
 
 
-def _given_or_built_example(example_node: DocumentNode, schema: object) -> object:
-    """Return the file's example, or else a valid one built from the properties' examples."""
+def _given_or_built_example(example_node: DocumentNode, schema: object) -> dict[Any, object]:
+    """Return as a field the file's example, or else a valid one from the properties' examples."""
     if (example := given_or_schema_example(example_node.value, schema)) is not None:
-        return example
+        return {"example": example}
     # An invalid schema is reported later, by check_event_type_fields.
     with suppress(InvalidInputError):
         if (built_example := build_example_payload(schema)) is not None:
             fields = check_event_type_fields(
                 {"example": built_example, "schema": repair_schema(schema, lambda _: None)}
             )
-            return (
-                None if example_mismatch_warning(built_example, fields["schema"]) else built_example
-            )
-    return None
+            if not example_mismatch_warning(built_example, fields["schema"]):
+                return {_BUILT_EXAMPLE: fields["example"]}
+    return {}

@@ -44,7 +44,7 @@ class PrivacyMarks:
                 feature = _single_feature(marks)
                 fields.update(internal=feature is None, feature=feature)
                 contents.marks[name] = min(marks)[0]
-            if not fields.get("internal") and (mark := _find_mark(fields["schema"])):
+            if not fields.get("internal") and (mark := _find_mark(fields.get("schema"))):
                 contents.warnings.append(
                     f"{name}: its schema has a part marked {mark}, which is shown with the rest"
                 )

@@ -23,10 +23,10 @@ from fencepost.events import EVENT_TYPE_PATTERN, MAX_EVENT_TYPE_LENGTH
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.events import list_payload_check_failures
 from fencepost.store.queries import encode_text_array, load_named_statements
-from fencepost.store.rows import fetch_column
 
 _SQL = load_named_statements("configuration/event_types.sql")
 _MAX_SCHEMA_MISMATCHES_LISTED: Final = 10
+_PRIVACY_FIELDS: Final = frozenset({"internal", "feature"})
 
 
 def list_event_type_summaries(conn: Connection[Any]) -> list[EventType]:
@@ -130,58 +130,49 @@ def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
 def import_event_types(
     conn: Connection[Any], contents: ImportFileContents, *, actor: str, dry_run: bool = False
 ) -> ImportResult:
-    """Add or update all of a file's types, or none. Other types stay as they are."""
+    """Add or update all of a file's types, or none. What the file does not mention stays."""
     _lock_catalogue(conn)
     stored_types = {each.name: each for each in get_event_types_by_name(conn, contents.types)}
-    subscribed = (
-        fetch_column(conn, _SQL.list_types_subscribed_by_tenants, {"names": list(contents.marks)})
-        if contents.marks
-        else []
-    )
     result = ImportResult([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
-        for name, fields in contents.types.items():
+        for name in contents.types:
             old = stored_types.get(name)
-            new = replace(old or EventType(name), **fields)
-            has_no_schema = new.schema is None and new.validation == "off"
-            may_keep_schema = has_no_schema and not contents.removes_schemas
-            if old and old.schema is not None and may_keep_schema:
-                new = replace(new, schema=old.schema)
-                result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
-            if mark := contents.marks.get(name):
-                known = old or (EventType(name) if name in subscribed else None)
-                new = _obey_mark(mark, known, new, result.warnings)
-            elif (new.internal or new.feature) and not fields.keys() & {"internal", "feature"}:
-                result.warnings.append(
-                    f"{name}: it stays private. To open it, run: fencepost event-type edit {name}"
-                    " --no-internal --feature none"
-                )
-            was_saved = _save_type_if_changed(conn, old, new, "event_type.import", actor)
-            if not was_saved:
+            new = _as_imported(old or EventType(name), contents, result.warnings)
+            changed = _save_type_if_changed(conn, old, new, "event_type.import", actor)
+            if not changed:
                 result.unchanged.append(name)
             elif old:
                 result.updated.append(name)
+                result.changed_fields[name] = changed
             else:
                 result.added.append(name)
     return result
 
 
-def _obey_mark(mark: str, old: EventType | None, new: EventType, warnings: list[str]) -> EventType:
-    """Apply another tool's privacy mark to a new type only: tenants may rely on a known one."""
-    if old is None:
+def _as_imported(old: EventType, contents: ImportFileContents, warnings: list[str]) -> EventType:
+    from fencepost.catalogue.importing.payloads import build_example_payload  # noqa: PLC0415  # loads YAML
+
+    name = old.name
+    fields = contents.types[name]
+    mark = contents.marks.get(name)
+    if mark and old.internal and fields["feature"]:  # another tool's mark never opens a type
+        fields = {key: fields[key] for key in fields.keys() - _PRIVACY_FIELDS}
+    new = replace(old, **fields)
+    # A built example replaces only another such, and never one that somebody wrote.
+    if name in contents.built_examples and old.example in (None, build_example_payload(old.schema)):
+        new = replace(new, example=contents.built_examples[name])
+    if mark and (new.internal, new.feature) != (old.internal, old.feature):
         who = f"only a tenant with the feature {new.feature}" if new.feature else "no tenant"
         warnings.append(
-            f"{new.name}: it is marked {mark}, so {who} sees or receives it. To open it, give it"
+            f"{name}: it is marked {mark}, so {who} sees or receives it. To open it, give it"
             " x-fencepost: {internal: false, feature: null}"
         )
-        return new
-    if not old.internal and (new.internal or new.feature != old.feature):
-        option = f"--feature {new.feature}" if new.feature else "--internal --feature none"
+    elif new.is_hidden_from_some_tenants and not fields.keys() & _PRIVACY_FIELDS:
         warnings.append(
-            f"{new.name}: it is marked {mark}, but tenants still see and receive it as before."
-            f" To change that, run: fencepost event-type edit {new.name} {option}"
+            f"{name}: it stays private. To open it, run: fencepost event-type edit {name}"
+            " --no-internal --feature none"
         )
-    return replace(new, internal=old.internal, feature=old.feature)
+    return new
 
 
 def _unknown_type_error(name: str) -> NotFoundError:
@@ -195,8 +186,8 @@ def _lock_catalogue(conn: Connection[Any]) -> None:
 
 def _save_type_if_changed(
     conn: Connection[Any], old: EventType | None, new: EventType, action: str, actor: str
-) -> bool:
-    """Save and audit an event type, unless it is unchanged. Return whether it was saved."""
+) -> list[str]:
+    """Save and audit an event type, unless it is unchanged. Return the fields that changed."""
     if new.validation != "off" and new.schema is None:
         raise InvalidInputError(
             "validation",
@@ -207,7 +198,7 @@ def _save_type_if_changed(
     row = _event_type_as_row(new)
     changed = [field for field in row if row[field] != before[field]]
     if not changed:
-        return False
+        return []
     try:
         conn.execute(_SQL.save_event_type, row)
     except UntranslatableCharacter:
@@ -219,7 +210,7 @@ def _save_type_if_changed(
     params = {"changed": ", ".join(changed) if old else None, "validation": new.validation}
     params |= {name: str(row[name]) for name in ("internal", "feature") if name in changed}
     write_audit_entry(conn, actor=actor, action=action, target=new.name, params=params, affected=1)
-    return True
+    return changed
 
 
 def _forbid_internal_with_feature(new: EventType) -> None:

@@ -55,8 +55,3 @@ VALUES (%(name)s, %(description)s, %(group)s, %(example)s, %(schema)s, %(validat
 
 -- name: remove_event_type
 DELETE FROM webhook_event_types WHERE name = %(name)s
-
--- name: list_types_subscribed_by_tenants
--- Which of these types a tenant's subscription names.
-SELECT DISTINCT t.name FROM webhook_subscriptions s CROSS JOIN unnest(s.event_types) t(name)
- WHERE s.removed_at IS NULL AND s.tenant <> '*' AND t.name = ANY (%(names)s::text[])

@@ -59,7 +59,7 @@ def test_invalid_import_changes_nothing_by_api_command_or_page(
     before = everything(records)
     for data, status, message in (
         (FILE + b"  - {name: a, schema: {type: 7}}", 422, "not a valid JSON Schema"),
-        (FILE + b"  - name: checked", 422, "needs a schema"),
+        (FILE + b"  - {name: checked, schema: null}", 422, "needs a schema"),
         (FILE + b"#" * 16_000_000, 413, "larger than 16 MB"),
     ):
         assert message in api.post("/event-types/import", data=data, status=status)["detail"]
@@ -71,12 +71,51 @@ def test_invalid_import_changes_nothing_by_api_command_or_page(
     assert everything(records) == before
 
 
-def test_import_without_a_schema_keeps_the_stored_schema_and_warns(api, records):
-    describe(records.conn, "kept", schema={"type": "object"})
-    result = api.post("/event-types/import", data=b"webhooks: {kept: {post: {summary: New}}}")
-    assert "the stored one stays" in result["warnings"][-1]
+def test_import_without_a_schema_keeps_the_stored_schema(api, records):
+    describe(records.conn, "kept", schema={"type": "object"}, validation="refuse")
+    api.post("/event-types/import", data=b"webhooks: {kept: {post: {summary: New}}}")
     kept = api.get("/event-types/kept")
     assert (kept["description"], kept["schema"]) == ("New", {"type": "object"})
+
+
+DESCRIBED = {"description": "Paid.", "group": "Billing", "example": {"id": 7}, "deprecated": True}
+OPENAPI = "webhooks: {a: {post: {requestBody: {content: {application/json: {schema: SCHEMA}}}}}}"
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        OPENAPI,
+        "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {payload: SCHEMA}}}}",
+        "event_types: {a: {schema: SCHEMA}}",
+    ],
+)
+def test_import_of_only_a_schema_leaves_the_rest_alone_as_its_preview_says(
+    api, admin, post, fencepost, document
+):
+    api.post("/event-types", json={"name": "a", **DESCRIBED}, status=201)
+    data = document.replace("SCHEMA", "{properties: {id: {example: 1}}}").encode()
+    page = post(admin, "/event-types/import", file=(io.BytesIO(data), "a.yaml"), dry_run="1")
+    assert "<code>a</code>: schema</li>" in page.text
+    ran = fencepost.run("event-type", "import", "-", "--dry-run", stdin=data)
+    assert "~ a: schema\n" in ran.stdout
+    assert api.post("/event-types/import", data=data)["changed_fields"] == {"a": ["schema"]}
+    assert api.get("/event-types/a").items() >= DESCRIBED.items()
+
+
+def test_import_clears_the_fields_that_its_file_sets_to_null(api):
+    api.post("/event-types", json={"name": "a", "schema": {}, **DESCRIBED}, status=201)
+    data = b"event_types: {a: {group: null, example: null, schema: null}}"
+    api.post("/event-types/import", data=data)
+    cleared = DESCRIBED | {"group": "", "example": None, "schema": None}
+    assert api.get("/event-types/a").items() >= cleared.items()
+
+
+def test_example_that_an_import_built_follows_its_schema(api):
+    for id_ in (1, 2):
+        schema = f"{{properties: {{id: {{example: {id_}}}}}}}"
+        api.post("/event-types/import", data=OPENAPI.replace("SCHEMA", schema).encode())
+        assert api.get("/event-types/a")["example"] == {"id": id_}
 
 
 def test_import_takes_names_from_a_payload_field_by_api_command_and_page(
