@@ -27,7 +27,7 @@ _SETTINGS_BY_HEADING: Final = {
     " connection_limit",
     "Workers": "deadline_seconds connect_seconds concurrency max_in_flight_per_subscription"
     " max_bytes_in_flight lease_seconds transport doorbell worker_bind node_name log_format",
-    "Your name on requests": "header_prefix event_type_header user_agent endpoint_notices",
+    "Your name on requests": "header_prefix event_type_header user_agent",
     "Defaults for new subscriptions": f"retry_preset off_when_gone http_method {_SIGNATURE}"
     " header_templates",
     "Single sign-on": "oidc_issuer oidc_client_id oidc_client_secret oidc_auth_method oidc_scopes"

@@ -9,6 +9,7 @@ from flask import g, request
 
 from fencepost.catalogue.entries import EventType
 from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.deliveries.grouping import group_by
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration.event_types import list_event_type_summaries
@@ -78,6 +79,7 @@ class EventTypePickerState:
     # Patterns that match no known event type. The user was warned, so the next save accepts them.
     warned: str
     is_short: bool
+    notices: str | None  # the pattern by which a customer chooses notices, which * leaves out
 
     def is_group_expanded(self, group: EventTypeGroup) -> bool:
         """Return whether a group starts unfolded."""
@@ -90,13 +92,21 @@ def build_picker_state(saved: str) -> EventTypePickerState:
     patterns = read_submitted_patterns() if request.method == "POST" else saved
     chosen = patterns.split()
     checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
+    if notices := _notices_pattern():
+        checkbox_values |= {"*", notices}
     return EventTypePickerState(
         groups,
         set(chosen),
         typed=[each for each in chosen if each not in checkbox_values],
         warned=g.get("warned", request.form.get("warned", "")),
         is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_TO_EXPAND_ALL,
+        notices=notices,
     )
+
+
+def _notices_pattern() -> str | None:
+    prefix = process_services().settings.conventions.notice_type_prefix
+    return f"{prefix}*" if is_portal_request() else None
 
 
 def read_submitted_patterns(saved: str = "") -> str:
@@ -112,7 +122,7 @@ def read_submitted_patterns(saved: str = "") -> str:
     if not picked and not typed and saved != "*":
         raise InvalidInputError("event_types", "Choose at least one event type, or * for all.")
     if "*" in picked:
-        picked = ["*"]
+        picked = [each for each in picked if each in {"*", _notices_pattern()}]
     return " ".join(picked + typed)
 
 

@@ -40,7 +40,7 @@ class EndpointNotice:
         kind: one in ``NOTICES_SENT_AS_EVENTS``, or ``reminder``, ``recovered``, ``resumed`` or
             ``dead_letters``.
         url: the endpoint's URL, masked.
-        recipients: the tenant's other endpoints.
+        recipients: the tenant's other endpoints that have chosen it.
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
         account: what has become of a recovered incident's events.
         stopped_as: ``paused`` or ``off``, if a recovered endpoint has been stopped since.

@@ -376,7 +376,9 @@ class _IncidentTimelineBuilder:
         elif is_mailed or step.note is None:  # 0.4.0 did not record who got a notice
             yield entry(f"A notice for {tenant} was published")
         else:
-            why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."
+            why = (
+                "No other endpoint has chosen notices, and e-mail needs contacts and a mail server."
+            )
             yield entry(f"Nobody at {tenant} was told", why, is_bad=True)
 
     def entries_for_emails(self) -> Iterator[IncidentTimelineEntry]:

@@ -419,12 +419,6 @@ class Settings:
         default="",
         shown="none",
     )
-    endpoint_notices: bool = declare_setting(
-        read.parse_bool,
-        "`0` sends a customer's endpoints no [notices](events.md#notices) about their other"
-        " endpoints",
-        default="1",
-    )
     public_url: str = declare_setting(
         read.parse_base_url,
         "The address at which customers reach the portal, without `/portal`",
@@ -762,7 +756,6 @@ def _build_webhook_header_settings(get: Callable[[str], Any]) -> InstallationCon
         get("user_agent") or default_agent,
         signature,
         get("retry_preset"),
-        get("endpoint_notices"),
         get("header_templates") or (),
         get("off_when_gone"),
         get("http_method"),

@@ -20,6 +20,8 @@ UNREADABLE_FILE_SENTINEL: Final = "\0"
 _FILE_VARIABLE_SUFFIX: Final = "_FILE"
 # Variables that `fencepost listen` reads. They are not settings, but cause no warning.
 _API_CLIENT_ENV_VARS: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})
+# An upgraded file may still have these, where any other unknown name stops the program.
+_FORMER_SETTINGS: Final = ("FENCEPOST_ENDPOINT_NOTICES",)
 _UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _CONFIG_LINE_PATTERN: Final = re.compile(
     r"""(?:export\s+)?(?P<name>\w+)\s*=
@@ -148,6 +150,9 @@ def gather_setting_texts(
     raw_settings: dict[str, _SettingTextOrPath] = {}
     for values, unknown_name_messages, where in sources:
         used = {name: text for name, text in values.items() if name not in skipped}
+        for name in _FORMER_SETTINGS:
+            if used.pop(name, None) is not None:
+                gathered.warnings.append(f"{where}{name}: has no effect any more; remove it")
         raw_settings |= _settings_from_variables(
             used,
             known_names,

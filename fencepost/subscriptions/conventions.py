@@ -42,7 +42,6 @@ class InstallationConventions:
     user_agent: str = f"Fencepost/{__version__}"
     signature: Mapping[str, Any] = field(default_factory=dict)
     retry_preset: str = "three-days"
-    endpoint_notices: bool = True
     header_templates: tuple[str, ...] = ()
     off_when_gone: bool = False
     http_method: str = "POST"
@@ -51,7 +50,7 @@ class InstallationConventions:
     @property
     def non_default_send_settings(self) -> dict[str, object]:
         """The settings that affect what a worker sends and that differ from the defaults."""
-        names = ("header_prefix", "event_type_header", "user_agent", "endpoint_notices")
+        names = ("header_prefix", "event_type_header", "user_agent")
         values = {name: getattr(self, name) for name in names}
         return {
             name: value
@@ -63,6 +62,11 @@ class InstallationConventions:
     def has_custom_header_prefix(self) -> bool:
         """Whether a custom header prefix is set, which hides the name Fencepost from customers."""
         return self.header_prefix != DEFAULT_HEADER_PREFIX
+
+    @property
+    def notice_type_prefix(self) -> str:
+        """How the types of notices begin, as customers see and choose them."""
+        return self.white_label_event_type("fencepost.endpoint.")
 
     @property
     def portal_cookie_prefix(self) -> str:

@@ -54,7 +54,7 @@ def build_request_headers(
         content_type: the media type of the body as it is sent.
         event_id: the ``webhook-id``.
         event_type: the stored type, which has a prefix for test events.
-        to_tenant: whether the subscription is a tenant's.
+        to_tenant: whether the subscription is a tenant's, which gets no ``tracestate``.
         delivery_id: the delivery's id.
         attempt: the attempt's number, from 1.
         token: the lease's fencing token.
@@ -97,6 +97,8 @@ def build_request_headers(
             header for header in delivery_headers if header[0].lower() not in used_names
         ]
     if trace:
+        if to_tenant:  # vendors put users' ids and the like into tracestate
+            trace = traces.Trace(trace.parent)
         delivery_headers += _trace_headers(trace, (*headers, *delivery_headers, *custom))
     return (*headers, *delivery_headers, *custom)
 

@@ -12,6 +12,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription, resu
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import fanout
 from fencepost.store.sending.settlements import pause_after_410_gone
+from fencepost.subscriptions.conventions import InstallationConventions
 from fencepost.subscriptions.states import ChangeCause
 from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -22,6 +23,7 @@ from support.transitions import dead_letter, deliver, fail, follow_alerts, roll,
 from support.workers import WorkerThread
 
 HOUR = 3600
+NOTICES = ["fencepost.endpoint.%"]
 
 
 @pytest.fixture
@@ -59,8 +61,8 @@ def test_pause_notice_reaches_the_tenants_other_endpoint_and_the_operator(
     db, sub, db_url, settings, endpoint_keyring
 ):
     with Receiver() as other, Receiver() as hook:
-        subscribe(db, endpoint_keyring, other.url, tenant="acme", event_type_patterns=["a"])
-        subscribe(db, endpoint_keyring, hook.url, event_type_patterns=["fencepost.endpoint.%"])
+        subscribe(db, endpoint_keyring, other.url, tenant="acme", event_type_patterns=NOTICES)
+        subscribe(db, endpoint_keyring, hook.url, event_type_patterns=NOTICES)
         act(db, pause_subscription, sub, reason="they never pay")
         with WorkerThread(Worker(settings(db_url, tenant_allow_networks="127.0.0.0/8"))):
             theirs, ours = (json.loads(each.wait_for(1)[0].body) for each in (other, hook))
@@ -76,10 +78,11 @@ def test_pause_notice_reaches_the_tenants_other_endpoint_and_the_operator(
 
 
 def test_concurrent_workers_send_one_notice_only_to_the_affected_tenant(db, sub, db_url, keyring):
-    other = make_subscription(db, tenant="acme")
+    other = make_subscription(db, tenant="acme", event_type_patterns=NOTICES)
     make_subscription(db, tenant="acme", ordered=True, event_type_patterns=["a"])
-    for tenant in (None, "*", "globex"):
+    for tenant in (None, "*"):
         make_subscription(db, tenant=tenant)
+    make_subscription(db, tenant="globex", event_type_patterns=NOTICES)
     ours = [make_subscription(db, tenant=tenant) for tenant in (None, "*")]
     pause_after_410_gone(db, [sub, *ours], worker_id="a")
 
@@ -136,10 +139,31 @@ def test_burst_of_dead_letters_causes_a_notice_after_ten_minutes(db, sub):
 
 
 def test_healthy_endpoints_are_preferred_as_notice_recipients(db, sub):
-    others = [make_subscription(db, tenant="acme") for _ in range(MAX_RECIPIENT_ENDPOINTS + 2)]
+    others = [
+        make_subscription(db, tenant="acme", event_type_patterns=NOTICES)
+        for _ in range(MAX_RECIPIENT_ENDPOINTS + 2)
+    ]
     for failing in others[:2]:
         dead_letter(db, make_deliveries(db, failing, 2))
     track(db)
     pause_after_410_gone(db, [sub], worker_id="a")
     (notice,) = claim_due_notices(db)
     assert set(notice.recipients) == set(others[2:])
+
+
+@pytest.mark.parametrize(
+    ("header_prefix", "renamed"),
+    [("Fencepost-", set()), ("X-Acme-", {"webhook.endpoint.*", "webhook.endpoint.paused"})],
+)
+def test_notice_goes_only_to_endpoints_that_name_it(records, db, sub, header_prefix, renamed):
+    naming = {"fencepost.*", "fencepost.endpoint.*", "fencepost.endpoint.paused"}
+    others = {"*", "*.paused", "invoice.paid", "fencepost.endpoint.failing", "webhook.*"}
+    patterns = {
+        records.subscription(each, tenant="acme", event_types=[each]).id: each
+        for each in naming | others | {"webhook.endpoint.*", "webhook.endpoint.paused"}
+    }
+    pause_after_410_gone(db, [sub], worker_id="a")
+    with db.transaction():
+        db.execute("SET LOCAL ROLE fencepost_worker")
+        (notice,) = claim_due_notices(db, conventions=InstallationConventions(header_prefix))
+    assert {patterns[id_] for id_ in notice.recipients} == naming | renamed

@@ -62,6 +62,7 @@ def be_the_customer(page, shop, terminal):
         return re.findall(r"answered 200 to (\S+): {'type': '([\w.]+)'", terminal.output)
 
     page.goto(shop)
+    choose_all_events_and_notices(portal)
     add_endpoint(200)
     press("Create an invoice", page)
     eventually(lambda: len(received()) == 1)
@@ -95,11 +96,15 @@ def be_the_customer(page, shop, terminal):
     open_tab("Event log")
     (frame,) = page.main_frame.child_frames
     address = frame.url
-    fetch_status = "url => fetch(url).then(response => response.status)"
-    assert frame.evaluate(fetch_status, address) == 200
+    assert frame.evaluate("url => fetch(url).then(response => response.status)", address) == 200
     press("Log out", page)
     expect(page.get_by_text("You are logged out.")).to_be_visible()
     assert page.goto(address).status == 401
+
+
+def choose_all_events_and_notices(portal):
+    for name in ("All events", "Notices about"):
+        portal.get_by_role("checkbox", name=re.compile(f"^{name}")).check()
 
 
 def be_the_operator(page, terminal):

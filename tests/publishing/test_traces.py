@@ -161,3 +161,21 @@ def test_custom_traceparent_header_replaces_the_events_trace_headers(
             db.execute("SELECT webhook_publish('a.b', '{}')")
         (got,) = receiver.wait_for(1)
     assert [value for name, value in got.headers if name.lower().startswith("trace")] == [OTHER]
+
+
+@pytest.mark.slow
+def test_only_the_operators_own_subscriptions_get_the_tracestate(
+    db, db_url, settings, keyring, endpoint_keyring
+):
+    with Receiver() as theirs, Receiver() as ours:
+        subscribe(db, endpoint_keyring, theirs.url, tenant="acme")
+        subscribe(db, endpoint_keyring, ours.url, tenant="*")
+        with db.transaction():
+            trace = {"traceparent": TRACED, "tracestate": "a=1"}
+            publish(db, "a.b", {}, tenant="acme", producer=Producer(keyring), **trace)
+        with WorkerThread(Worker(settings(db_url, tenant_allow_networks="127.0.0.0/8"))):
+            requests = [each.wait_for(1)[0] for each in (theirs, ours)]
+    assert [
+        {name: value for name, value in each.headers if name.lower().startswith("trace")}
+        for each in requests
+    ] == [{"traceparent": TRACED}, trace]

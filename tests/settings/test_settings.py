@@ -158,6 +158,12 @@ def test_unknown_fencepost_variables_are_ignored_with_a_warning() -> None:
     )
 
 
+def test_file_that_still_turns_off_notices_is_read(tmp_path: Path) -> None:
+    (file := tmp_path / "fencepost.env").write_text("FENCEPOST_ENDPOINT_NOTICES=0\n")
+    (warning,) = Settings.load({"FENCEPOST_CONFIG": str(file)}).warnings
+    assert "FENCEPOST_ENDPOINT_NOTICES: has no effect" in warning
+
+
 def test_empty_value_counts_as_unset(tmp_path: Path) -> None:
     """Compose passes an empty string for an unset ``${X:-}``."""
     names = ["FENCEPOST_CONFIG", *(setting.name for setting in SETTING_DEFINITIONS)]

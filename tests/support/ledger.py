@@ -179,6 +179,7 @@ class Endpoint:
     max_attempts: int | None  # None under three-days
     off_when_gone: bool
     types: str = "*"
+    wants_notices: bool = False
     has_filter: bool = False
     removed_at: datetime | None = None
     resumed_at: datetime | None = None

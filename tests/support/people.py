@@ -22,6 +22,7 @@ KINDS = {
     "limited": {"max_in_flight": 4, "rate_limit_per_second": 20},
     "filtered": {"filter": FILTER},
 }
+NOTICES = "fencepost.endpoint.*"
 HELD_TYPES = ("*", "invoice.*", "refund.made")
 WAITS = {
     "a minute": 61,
@@ -79,14 +80,17 @@ class People:
         if tenant not in {None, "*"}:
             contacts = {"tenant": tenant, "contacts": [f"{tenant}@customer.test"]}
             self.calls.call("POST", "/tenants", json=contacts)
+        wants_notices = tenant not in {None, "*"} and kind != "limited"
         id_ = self.world.subscribe(
             name=name,
+            event_types=["*", NOTICES] if wants_notices else ["*"],
             tenant=tenant,
             off_when_gone=off_when_gone,
             **retries,
             **KINDS[kind],
         )
         endpoint = Endpoint(id_, name, tenant, kind, attempts, off_when_gone)
+        endpoint.wants_notices = wants_notices
         endpoint.has_filter = kind == "filtered"
         self.slots[slot] = endpoint
         self.ledger.endpoints.append(endpoint)
@@ -172,7 +176,7 @@ class People:
             change = {"filter": FILTER if endpoint.has_filter else None}
         else:
             endpoint.types = "invoice.*" if endpoint.types == "*" else "*"
-            change = {"event_types": [endpoint.types]}
+            change = {"event_types": [endpoint.types, *[NOTICES] * endpoint.wants_notices]}
         self.calls.patch(f"/subscriptions/{endpoint.id}", json=change)
         return f"The operator edits {endpoint.name}: {change}."
 

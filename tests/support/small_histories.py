@@ -79,7 +79,7 @@ class History:
         return self.world.add_endpoint(name, tenant, is_ordered=is_ordered)
 
     def _add_strict_endpoint(self, tenant):
-        """Add a second endpoint, which has no route for notices about the first."""
+        """Add a second endpoint, which chose notices about the first but has no route for them."""
         endpoint = self._add_endpoint(f"{tenant}-books", tenant)
         self.world.servers[endpoint] = lambda each: (404 if each and each.is_notice else 200, 0)
 

@@ -108,7 +108,7 @@ class SmallWorld(BaseWorld):
             url=f"https://{name}.example/",
             tenant=tenant,
             ordered=is_ordered,
-            event_types=["invoice.*"],
+            event_types=["invoice.*"] if is_ordered else ["invoice.*", "fencepost.endpoint.*"],
         )
         self.ledger.endpoints.append(Endpoint(id_, name, tenant, is_ordered))
         return self.ledger.endpoints[-1]
@@ -201,6 +201,7 @@ class SmallWorld(BaseWorld):
         else:
             type_ = headers["Fencepost-Event-Type"]
             delivery = self._find_delivery(endpoint, headers["webhook-id"], type_)
+            assert not (delivery.is_notice and endpoint.is_ordered), f"{name} chose no notices"
             status, retry_after, trouble = self._answer(endpoint, delivery)
             self._see_request(Request(self.now, delivery, status, retry_after, trouble))
         if status is None:

@@ -319,13 +319,13 @@ class World(BaseWorld):
             other
             for _, notice in ledger.notices[earlier:]
             for other in ledger.of_tenant(notice["tenant"])
-            if other in were_active and (other.kind != "ordered" or other.types == "*")
+            if other in were_active and other.wants_notices
             if other.id != notice["endpoint"]["id"]
         ]
         for other in {*expected, *addressees}:
             got, due = addressees.count(other), expected.count(other)
             is_right = got == due or (got < due and other.state != "active")
-            require(is_right, "a tenant's other endpoints get each notice", other.name)
+            require(is_right, "a notice reaches exactly those that chose it", other.name)
         return bool(addressees)
 
     # Receivers and mailboxes

@@ -133,7 +133,10 @@ def send_notices(
             set_short_lock_timeout(conn)
             if not tracking.try_lock_incidents(conn):
                 return _RETRY_SECONDS
-            if due := notices.claim_due_notices(conn, keep=keep, can_mail=operators is not None):
+            due = notices.claim_due_notices(
+                conn, keep=keep, can_mail=operators is not None, conventions=conventions
+            )
+            if due:
                 notices.publish_notices(conn, due, producer, conventions)
             if due and operators is not None:
                 notices.queue_notice_mail(conn, due, operators)

@@ -11,8 +11,10 @@ from fencepost.events import is_own_type
 from fencepost.store.configuration.event_types import list_catalogue_entries
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column
+from fencepost.subscriptions.conventions import WHITE_LABEL_EVENT_PREFIX
 
 _SQL: Final = load_named_statements("configuration/typos.sql")
+_RENAMED_NOTICES: Final = f"{WHITE_LABEL_EVENT_PREFIX}.endpoint."
 
 # Limit the "Did you mean" hints, because each compares a pattern with every known event type.
 _MAX_TYPOS_WITH_SUGGESTION: Final = 3
@@ -24,7 +26,9 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
     There are no warnings if the catalogue has no described event type.
     """
     checked_patterns = [
-        pattern for pattern in patterns if pattern != "*" and not is_own_type(pattern)
+        pattern
+        for pattern in patterns
+        if pattern != "*" and not is_own_type(pattern) and not pattern.startswith(_RENAMED_NOTICES)
     ]
     # A connection that is bound to a tenant sees only the event types that were added to the
     # catalogue, not those that were merely published.

@@ -40,7 +40,7 @@ from fencepost.store.health.incidents import get_incident
 from fencepost.store.health.tracking import append_incident_history
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, read_database_time
-from fencepost.subscriptions.conventions import InstallationConventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
 _SQL = load_named_statements("health/notices.sql")
@@ -68,31 +68,34 @@ _INCIDENT_STEP_BY_NOTICE: Final = {
 
 
 def claim_due_notices(
-    conn: Connection[Any], *, keep: timedelta = DEFAULT_RETENTION, can_mail: bool = False
+    conn: Connection[Any],
+    *,
+    keep: timedelta = DEFAULT_RETENTION,
+    can_mail: bool = False,
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS,
 ) -> Sequence[EndpointNotice]:
     """Return the notices that are due, those about ended problems first, and mark them as sent."""
-    due = _claim_notices_by_query(conn, _SQL.claim_notices_of_ended_problems)
-    for notice in _claim_notices_by_query(conn, _SQL.claim_recovery_notices):
+    params = _NOTICE_CLAIM_PARAMS | {"sent_prefix": conventions.notice_type_prefix}
+
+    def claim(statement: LiteralString) -> list[EndpointNotice]:
+        return fetch_all(conn, EndpointNotice, statement, params)
+
+    due = claim(_SQL.claim_notices_of_ended_problems)
+    for notice in claim(_SQL.claim_recovery_notices):
         incident = get_incident(conn, cast("UUID", notice.incident_id))
         account = accounts.read_account(conn, incident, keep=keep, for_customer=True)
         reason = "complete" if account.have_all_arrived else "incomplete"
         due.append(replace(notice, reason=reason, account=account))
-    due += _claim_notices_by_query(conn, _SQL.claim_failure_notices)
-    due += _claim_notices_by_query(conn, _SQL.claim_auto_pause_reminders)
-    for notice in _claim_notices_by_query(conn, _SQL.claim_pause_notices):
+    due += claim(_SQL.claim_failure_notices)
+    due += claim(_SQL.claim_auto_pause_reminders)
+    for notice in claim(_SQL.claim_pause_notices):
         is_off = notice.reason == SubscriptionState.OFF
         reason = notice.reason if is_off else PauseCause.from_stop_cause(notice.reason)
         due.append(replace(notice, reason=reason))
     # After a full batch, more incidents may be about to tell of their dead letters.
     if can_mail and len(due) < _NOTICES_PER_STATEMENT:
-        due += _claim_notices_by_query(conn, _SQL.claim_dead_letter_notices)
-    return due + _claim_notices_by_query(conn, _SQL.claim_certificate_notices)
-
-
-def _claim_notices_by_query(
-    conn: Connection[Any], statement: LiteralString
-) -> list[EndpointNotice]:
-    return fetch_all(conn, EndpointNotice, statement, _NOTICE_CLAIM_PARAMS)
+        due += claim(_SQL.claim_dead_letter_notices)
+    return due + claim(_SQL.claim_certificate_notices)
 
 
 def publish_notices(
@@ -102,8 +105,6 @@ def publish_notices(
     conventions: InstallationConventions,
 ) -> None:
     """Publish the notices that are events, to their recipient endpoints and to the operator."""
-    if not conventions.endpoint_notices:
-        notices = [replace(notice, recipients=()) for notice in notices]
     _record_notices_on_incidents(conn, notices)
     events = [notice for notice in notices if notice.is_published_as_event]
     if not events:

@@ -11,12 +11,12 @@ s.id AS subscription_id, s.name, s.endpoint_masked AS url,
 s.endpoint_origin AS origin
 
 -- name: recipients_column
--- The tenant's other subscriptions, which get the notice about subscription s as an event.
--- One that delivers in order gets only the notices that it subscribes to:
--- if its receiver rejected one, its later events would wait.
+-- The tenant's other subscriptions that name the notice about subscription s, by its stored type or as it is sent.
 ARRAY(SELECT o.id FROM webhook_subscriptions o
        WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
-         AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
+         AND (fencepost_takes_type(o.tenant_patterns, 'fencepost.endpoint.' || n.kind)
+              OR EXISTS (SELECT FROM unnest(o.tenant_patterns) AS p(pattern)
+                          WHERE starts_with(p.pattern, %(sent_prefix)s) AND %(sent_prefix)s || n.kind LIKE p.pattern))
        ORDER BY (SELECT true FROM webhook_open_incidents f WHERE f.subscription_id = o.id) NULLS FIRST, o.id
        LIMIT %(max_told)s) AS recipients
 

@@ -270,7 +270,7 @@ def test_forwarded_request_matches_a_workers_except_for_secrets(
         Webhook(sub["secret"]).verify(ours.body, dict(ours.headers))
     sent, expected = ({k.lower(): v for k, v in each.headers} for each in (ours, theirs))
     assert sent.keys() == expected.keys()
-    assert trace.items() <= sent.items()
+    assert (sent["traceparent"], sent.get("tracestate")) == (trace["traceparent"], None)
     assert {name for name in sent if sent[name] != expected[name]} - {"webhook-timestamp"} == {
         "host", "webhook-signature", "fencepost-delivery", "x-key",
     }  # fmt: skip

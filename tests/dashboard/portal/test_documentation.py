@@ -269,8 +269,23 @@ def test_unknown_event_type_pattern_warns_once_before_it_is_saved(guest, records
     assert saved(records)[1] == ["*"]
 
 
+@pytest.mark.parametrize("has_catalogue", [True, False])
+def test_customer_chooses_notices_apart_from_all_events(guest, records, has_catalogue):
+    notices = "fencepost.endpoint.*"
+    if not has_catalogue:
+        records.conn.execute("DELETE FROM webhook_event_types")
+    assert f'name="picked" value="{notices}">' in guest.get("/portal/subscriptions/new").text
+    assert save(guest, picked=["*", notices]).status_code == 201
+    id_, patterns = saved(records)
+    assert patterns == ticked(guest.get(f"/portal/subscriptions/{id_}/edit").text) == ["*", notices]
+    for picked in ([notices], ["*"]):
+        save(guest, f"/{id_}/update", picked=picked)
+        assert saved(records)[1] == picked
+
+
 def test_unknown_pattern_warnings_need_a_nonempty_catalogue(conn):
-    patterns = ["*", "fencepost.*", "invoice.*", "*.paid", "invoices.*", "Invoice.paid", "zzz"]
+    patterns = ["*", "fencepost.*", "webhook.endpoint.*", "invoice.*", "*.paid"]
+    patterns += ["invoices.*", "Invoice.paid", "zzz"]
     assert unknown_event_type_warnings(conn, patterns) == {}
     describe(conn, "invoice.paid")
     warnings = unknown_event_type_warnings(conn, patterns)

@@ -54,6 +54,7 @@ def test_events_test_events_and_notices_never_mention_fencepost(app, records, se
     portal, other = portal_client(app, records), records.subscription("other", tenant="acme")
     with Receiver() as receiver:
         form = {"url": receiver.url, "signature_scheme": "custom", "standard_signature": "1"}
+        form["picked"] = ["*", "webhook.endpoint.*"]
         page = portal.post("/portal/subscriptions", data=form).text
         (secret,) = re.findall(r'id="secret"[^>]*>([^<]+)', page)
         id_ = records.value("SELECT id FROM webhook_subscriptions WHERE name <> 'other'")
@@ -234,15 +235,3 @@ def test_command_or_worker_with_different_conventions_is_detected(
         eventually(lambda: records.value(running))
         assert "differs from this command in FENCEPOST_USER_AGENT" in "".join(findings(fencepost))
         assert 'data-testid="unlike"' in viewer.get("/workers").text
-
-
-def test_endpoint_notices_can_be_turned_off(make_app, records, settings, db_url):
-    with Receiver() as receiver:
-        paused, _ = (records.subscription(name, url=receiver.url, tenant="acme") for name in "ab")
-        with records.conn.transaction():
-            pause_subscription(records.conn, paused.id, actor="dana")
-        with WorkerThread(Worker(settings(db_url, endpoint_notices=0))):
-            eventually(lambda: records.value("SELECT count(*) FROM webhook_notices"))
-    assert not records.value("SELECT count(*) FROM webhook_events WHERE tenant = 'acme'")
-    portal = portal_client(make_app(endpoint_notices=0), records)
-    assert "Endpoint notices" not in portal.get("/portal/docs").text

@@ -175,7 +175,7 @@ def test_timeline_shows_edits_notices_and_mail(
     with db.transaction():
         tenants.create_tenant(db, "acme", {"contacts": ["ops@acme.test"]}, actor="test")
         rotate_signing_secret(db, endpoint_keyring, sub, actor="user hidden-dana")
-    records.subscription("other", tenant="acme")
+    records.subscription("other", tenant="acme", event_types=["fencepost.endpoint.*"])
     incident = make_failing(records, sub)
     pass_time(db, 700)
     with closing(ReconnectingDbConnection(db_url, name="test")) as link:

@@ -31,7 +31,10 @@ def test_events_wait_for_an_endpoint_that_answers_a_retried_status(receivers, st
 def test_a_notice_that_gets_404_is_not_retried(receivers):
     for n in range(3):
         receivers.add(f"gone{n}.example", tenant="acme", event_types=["a.b"])
-    receivers.add(tenant="acme", retry_statuses=list(ENDPOINT_STATUSES))
+    patterns = ["a.b", "fencepost.endpoint.%"]
+    receivers.add(
+        tenant="acme", event_type_patterns=patterns, retry_statuses=list(ENDPOINT_STATUSES)
+    )
 
     def reply(request):
         if request.host != "shop.example":

@@ -129,7 +129,9 @@ def test_a_worker_announces_an_expiring_certificate(
     certificate, key = pem(trustme.CA().issue_cert("a.test", common_name="ours", not_after=ends))
     with Receiver() as other, Receiver() as hook:
         sending.subscribe(hook.url, name="hook", event_types=["fencepost.certificate.*"])
-        sending.subscribe(other.url, name="other", tenant="acme")
+        sending.subscribe(
+            other.url, name="other", tenant="acme", event_types=["fencepost.endpoint.*"]
+        )
         own = {"certificate": certificate, "key": key}
         sending.subscribe("https://a.test/", tenant="acme", client_certificate=own)
         with sending.worker():
