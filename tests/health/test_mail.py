@@ -621,6 +621,7 @@ def test_documented_pagerduty_recipe_triggers_and_resolves_alerts(
     recipe = re.search(r"fencepost subscription add pagerduty.*?(?=```)", manual, re.DOTALL)[0]
     words, db = shlex.split(recipe.replace("\\\n", "")), records.conn
     given = {name: words[words.index(f"--{name}") + 1] for name in ("filter", "transform")}
+    given["headers"] = dict([words[words.index("--header") + 1].split(": ")])
     with Receiver(in_turn(Answer(202))) as pagerduty:
         sub = records.subscription(
             url=pagerduty.url, event_types=["fencepost.*"], ordered=True, **given
@@ -642,7 +643,10 @@ def test_documented_pagerduty_recipe_triggers_and_resolves_alerts(
     assert last["event_action"] == "trigger"
     assert (opened["event_action"], closed["event_action"]) == ("trigger", "resolve")
     assert opened["dedup_key"] == closed["dedup_key"] == str(alert.id)
-    assert opened["routing_key"] == "YOUR_INTEGRATION_KEY"
+    assert pagerduty.requests[0].header("X-Routing-Key") == "YOUR_INTEGRATION_KEY"
+    assert "YOUR_INTEGRATION_KEY" not in records.value(
+        "SELECT s::text FROM webhook_subscriptions s"
+    )
     assert opened["payload"].keys() >= {"summary", "source", "severity"}
     assert len(opened["payload"]["summary"]) <= 1024
 

@@ -38,14 +38,15 @@ def test_the_owner_restores_a_whole_dump_and_dumps_the_roles(guest, url, empty_u
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 
 
-def test_trigger_recipe_publishes_each_row_and_rejects_oversized_rows(db_url, login):
+def test_trigger_recipe_publishes_only_the_columns_that_it_names(db_url, login):
     name, writer = login
     (recipe,) = re.findall(r"```sql\n(CREATE FUNCTION.*?)```", guide("publishing"), re.DOTALL)
-    run(db_url, f"CREATE TABLE bills (invoice int, note text); GRANT INSERT ON bills TO {name}")
+    run(db_url, "CREATE TABLE bills (invoice int, amount text, card text DEFAULT 'private')")
+    run(db_url, f"GRANT INSERT ON bills TO {name}")
     run(db_url, recipe)
     run(writer, "INSERT INTO bills VALUES (1, 'a'), (NULL, 'b')")
     with pytest.raises(psycopg.errors.InvalidParameterValue, match="bytes, the limit is 262144"):
         run(writer, "INSERT INTO bills VALUES (3, 'c'), (4, repeat('x', 262144))")
-    rows = [{"invoice": 1, "note": "a"}, {"invoice": None, "note": "b"}]
-    assert run(db_url, "SELECT to_jsonb(b) FROM bills b ORDER BY note") == rows
+    rows = [{"invoice": 1, "amount": "a"}, {"invoice": None, "amount": "b"}]
+    assert run(db_url, "SELECT to_jsonb(b) - 'card' FROM bills b ORDER BY amount") == rows
     assert run(db_url, "SELECT payload FROM webhook_published") == rows
