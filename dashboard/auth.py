@@ -298,16 +298,8 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     action = audit_action_name(request.method, str(request.url_rule), request.view_args or {})
     if action in _ACTIONS_GRANTING_USER_ACCESS and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
-    # A portal link needs a token with all the scopes that the link grants.
-    if action == "tenant.portal_link" and token.scopes:
-        missing = ", ".join(
-            each for each in customers.PORTAL_LINK_SCOPES if each not in token.scopes
-        )
-        if missing and PORTAL_LINKS_SCOPE not in token.scopes:
-            return (
-                f"A portal link passes on scopes that this token lacks: {missing}."
-                f" Use a token with the scope {PORTAL_LINKS_SCOPE}."
-            )
+    if action == "tenant.portal_link" and token.scopes and PORTAL_LINKS_SCOPE not in token.scopes:
+        return f"A portal link needs a token with the scope {PORTAL_LINKS_SCOPE}."
     return None
 
 

@@ -31,6 +31,18 @@ _BIDI_CONTROLS: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2
 """Unicode's bidirectional controls, which can make text display misleadingly."""
 _URL_PARTS_PATTERN: Final = re.compile(r"([^:/?#]+:)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
 """Splits any text into a URL's scheme, authority, path and the rest (RFC 3986, appendix B)."""
+# fmt: off
+_COMMON_PATH_SEGMENTS: Final = frozenset({
+    "", "api", "callback", "callbacks", "catch", "demo", "event", "events", "hook", "hooks", "in",
+    "inbound", "incoming", "json", "notifications", "notify", "oauth", "oauth2", "practice",
+    "receive", "services", "test", "token", "v1", "v2", "v3", "webhook", "webhooks",
+})
+# fmt: on
+"""Any other segment of a URL's path may be a token, since a token can look like a word.
+
+Masked URLs are stored and compared, so a change of this list needs a migration.
+"""
+_REDIRECT_MESSAGE_PATTERN: Final = re.compile(r"\A(3\d\d[A-Za-z ]*? to )(.*?)(?=, not followed|\Z)")
 
 
 def escape_to_one_line(text: str) -> str:
@@ -92,8 +104,8 @@ def quote_for_shell(text: str) -> str:
 
 
 def mask_url_path(path: str) -> str:
-    """Mask every path segment that could be a token, erring on the side of masking."""
-    return "/".join("***" if looks_like_secret(segment) else segment for segment in path.split("/"))
+    """Mask every segment of a path but the common words."""
+    return "/".join("***" if is_secret_segment(segment) else segment for segment in path.split("/"))
 
 
 def mask_url(text: str) -> str:
@@ -106,18 +118,16 @@ def mask_url(text: str) -> str:
     return scheme + masked_authority + mask_url_path(path) + masked_query
 
 
-def looks_like_secret(segment: str) -> bool:
-    """Return whether a segment of a URL's path could be a token."""
-    words = re.split(r"[-_.]", segment)
-    has_digit = any(letter.isdigit() for letter in segment)
-    mixes_case = segment.lower() != segment != segment.upper()
-    longest = max(map(len, words))
-    return (
-        (len(segment) >= 8 and has_digit)  # noqa: PLR2004 - allows v2, 2026, order2
-        or (len(segment) >= 12 and mixes_case)  # noqa: PLR2004
-        or longest >= 20  # noqa: PLR2004 - too long for a real word
-        or bool(set(segment) & set("%=:;,@!$&'()*+~"))
-    )
+def is_secret_segment(segment: str) -> bool:
+    """Return whether a segment of a URL's path counts as secret."""
+    return segment not in _COMMON_PATH_SEGMENTS
+
+
+def mask_redirect_in_message(message: str | None) -> str | None:
+    """Mask the URL in a trail row's message. The trail is immutable, and 0.8.0 masked less."""
+    if message is None:
+        return None
+    return _REDIRECT_MESSAGE_PATTERN.sub(lambda match: match[1] + mask_url(match[2]), message)
 
 
 def check_single_line_text(value: object, *, field: str, max_length: int) -> str:

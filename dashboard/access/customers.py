@@ -48,7 +48,4 @@ PORTAL_ROUTE_BY_API_ROUTE: Final[Mapping[str, str]] = {
 }
 """The API routes that a customer's token may use, each mapped to the equivalent portal route."""
 
-PORTAL_LINK_SCOPES: Final = ("deliveries", "replays", "subscriptions")
-"""The token scopes that a portal link effectively grants to its user."""
-
 ACCESS_DENIED_MESSAGE: Final = "A customer's access does not include this."

@@ -129,7 +129,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     """Create a link that logs in to the tenant's portal once.
 
     Redirect your customer to it, or show it in a frame. Outside a frame, only the button on its
-    page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
+    page uses it up. A token with scopes needs `portal-links`.
     """
     link = ops.tenants.make_portal_link(
         ctx, tenant, body, base_url=public_base_url(), parent=g.actor.token

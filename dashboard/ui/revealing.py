@@ -41,8 +41,9 @@ MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # the portal offers a larger payload as
 
 
 def endpoint_urls_if_admin(ids: Collection[UUID]) -> dict[UUID, str]:
-    """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
-    if not g.actor.role.is_at_least(Role.ADMIN):
+    """Return the unmasked URLs to whoever may reveal signing secrets, and otherwise nothing."""
+    has_scope = g.actor.scopes is None or "subscriptions" in g.actor.scopes
+    if not (has_scope and g.actor.role.is_at_least(Role.ADMIN)):
         return {}
     return unseal_urls(current_request_connection(), process_services().endpoint_keyring, ids)
 

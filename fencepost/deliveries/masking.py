@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 
 from fencepost.deliveries.compression import compress_body, decompress_body
 from fencepost.models import MAX_STORED_RESPONSE_BYTES, AttemptResult
-from fencepost.text import looks_like_secret
+from fencepost.text import is_secret_segment
 
 _MASK: Final = b"***"
 _PIECE_LENGTH: Final = 8
@@ -57,7 +57,7 @@ Span = tuple[int, int]
 def credentials_in_request(url: str, headers: Iterable[tuple[str, str]] = ()) -> list[str]:
     """Return the possible credentials in a URL and in custom headers."""
     parts = urlsplit(url)
-    found = [segment for segment in parts.path.split("/") if looks_like_secret(segment)]
+    found = [segment for segment in parts.path.split("/") if is_secret_segment(segment)]
     if parts.username is not None:
         login = unquote(f"{parts.username}:{parts.password or ''}")
         found += credentials_in_basic_login(base64.b64encode(login.encode()).decode())
@@ -75,9 +75,21 @@ def credentials_in_basic_login(encoded: str) -> list[str]:
         login = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
         user, _, password = _decode_login(login).partition(":")
         # Many APIs take their key as the user, with an empty or a dummy password.
-        is_user_secret = len(password) < _MIN_CREDENTIAL_LENGTH or looks_like_secret(user)
+        is_user_secret = len(password) < _MIN_CREDENTIAL_LENGTH or _looks_like_key(user)
         return [encoded, password, user] if is_user_secret else [encoded, password]
     return [encoded]
+
+
+def _looks_like_key(user: str) -> bool:
+    has_digit = any(letter.isdigit() for letter in user)
+    mixes_case = user.lower() != user != user.upper()
+    longest_word = max(map(len, re.split(r"[-_.]", user)))
+    return (
+        (len(user) >= 8 and has_digit)  # noqa: PLR2004 - allows shop2
+        or (len(user) >= 12 and mixes_case)  # noqa: PLR2004
+        or longest_word >= 20  # noqa: PLR2004 - too long for a real word
+        or bool(set(user) & set("%=:;,@!$&'()*+~"))
+    )
 
 
 def _decode_login(login: bytes) -> str:

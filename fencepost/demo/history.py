@@ -37,6 +37,7 @@ from fencepost.models import AttemptResult
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.queries import load_named_statements
+from fencepost.text import mask_url
 
 FAKE_NODE_AND_WORKER_NAME: Final = "generated"
 HISTORY_DURATION: Final = timedelta(days=2)
@@ -223,7 +224,7 @@ class _HistoryRowBuilder:
                 "lease_seconds": self._installation.lease_seconds,
             }
             delivery.add_trail_row(State.LEASED, leased_at, lease_detail)
-            url = self._installation.receivers_url + endpoint.url_path
+            url = mask_url(self._installation.receivers_url + endpoint.url_path)
             delivery.add_trail_row(
                 State.ATTEMPTED, sent_at, {"url": url, "attempt": delivery.attempts}
             )

@@ -30,12 +30,13 @@ from fencepost.store.access.identities import make_portal_link
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.event_types import import_event_types, list_event_type_summaries
 from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.configuration.secrets import unseal_urls
 from fencepost.store.configuration.tenants import update_tenant
 from fencepost.store.connections import DatabaseRole
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import (
+    SubscriptionChange,
     SubscriptionSpec,
-    parse_subscription_change,
     parse_subscription_spec,
 )
 
@@ -53,7 +54,7 @@ def seed_database(
     rules = settings.endpoint_url_rules
     specs = build_subscription_specs(rules, receivers.url)
     with connect("dashboard") as conn, conn.transaction():
-        ids = subscribe_receivers(conn, keyring, rules, receivers.url, specs, actor=actor)
+        ids = subscribe_receivers(conn, keyring, specs, actor=actor)
         for tenant, name in NAME_BY_TENANT.items():
             update_tenant(conn, tenant, {"name": name}, actor=actor)
         seed_event_catalogue(conn, actor=actor)
@@ -99,24 +100,25 @@ def build_subscription_specs(
 def subscribe_receivers(
     conn: Connection[Any],
     keyring: Keyring,
-    rules: EndpointEgressRules,
-    url: str,
     specs: dict[DemoEndpoint, SubscriptionSpec],
     *,
     actor: str,
 ) -> dict[DemoEndpoint, UUID]:
-    """Subscribe the receivers at ``url``, or point an earlier run's subscriptions at them.
+    """Subscribe the receivers, or point an earlier run's subscriptions at them.
 
     Raises ConflictError if the database has subscriptions that are not the demo's.
     """
     existing = store.list_subscriptions(conn, limit=200).rows
+    urls = unseal_urls(conn, keyring, [each.id for each in existing])
     demo_subscriptions = {
         endpoint: subscription
         for subscription in existing
-        if (endpoint := _find_demo_endpoint(subscription))
+        if (endpoint := _find_demo_endpoint(subscription, urls.get(subscription.id, "")))
     }
     retired = [
-        each for each in existing if _is_of_a_demo(each) and each not in demo_subscriptions.values()
+        each
+        for each in existing
+        if _is_of_a_demo(each, urls.get(each.id, "")) and each not in demo_subscriptions.values()
     ]
     others = [
         subscription
@@ -130,7 +132,7 @@ def subscribe_receivers(
     for endpoint, spec in specs.items():
         if endpoint in demo_subscriptions:
             current = store.lock_subscription(conn, demo_subscriptions[endpoint].id)
-            change = parse_subscription_change({"url": url + endpoint.url_path}, current, rules)
+            change = SubscriptionChange(terms=current.options, endpoint=spec.endpoint, headers=None)
             store.update_subscription(conn, keyring, current.id, change, actor=actor)
             ids[endpoint] = current.id
             continue
@@ -150,15 +152,15 @@ def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_be
         )
 
 
-def _is_of_a_demo(subscription: Subscription) -> bool:
+def _is_of_a_demo(subscription: Subscription, whole_url: str) -> bool:
     """Return whether an earlier version's demo may have made a subscription."""
-    url = urlsplit(subscription.endpoint_masked)
+    url = urlsplit(whole_url)
     path = f"/demo/{subscription.tenant}/{subscription.name}"
     return (url.hostname, url.path) == ("127.0.0.1", path)
 
 
-def _find_demo_endpoint(subscription: Subscription) -> DemoEndpoint | None:
-    url = urlsplit(subscription.endpoint_masked)
+def _find_demo_endpoint(subscription: Subscription, whole_url: str) -> DemoEndpoint | None:
+    url = urlsplit(whole_url)
     address = (url.hostname, url.path, subscription.tenant)
     return next(
         (one for one in ENDPOINTS if address == ("127.0.0.1", one.url_path, one.tenant)), None

@@ -94,7 +94,8 @@ class NewOAuth2(TypedDict, total=False):
     client_auth: ClientAuth | None
     resource: Credential | None
     parameters: Annotated[
-        dict[str, Credential] | None, Meta(description="more for the token request; not secret")
+        dict[str, Credential] | None,
+        Meta(description="more for the token request; kept secret"),
     ]
 
 

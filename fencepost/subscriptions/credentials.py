@@ -4,7 +4,7 @@ import base64
 import difflib
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +14,7 @@ from fencepost.deliveries.masking import credentials_in_request
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.options import MAX_PEM_LENGTH
-from fencepost.subscriptions.urls import check_url_rejecting_masked
+from fencepost.subscriptions.urls import check_url_rejecting_masked, is_masked_url, stands_for_url
 from fencepost.text import check_single_line_text, mask_url
 from fencepost.trust import tls_context_without_cas
 from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate
@@ -32,7 +32,6 @@ MAX_CREDENTIAL_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # fits a certificate and 
 MAX_OAUTH2_PARAMETERS: Final = 20
 _MIN_RSA_BITS: Final = 2048
 _OAUTH2_PARAM_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
-_SECRET_PARAMETER_NAMES: Final = ("assertion", "client_assertion", "password", "refresh_token")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +49,7 @@ class OAuth2Client:
     audience: str | None = None
     client_auth: str = "basic"
     resource: str | None = None
-    parameters: tuple[tuple[str, str], ...] = ()
+    parameters: tuple[tuple[str, str], ...] = field(default=(), repr=False)
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> OAuth2Client:
@@ -66,7 +65,8 @@ class OAuth2Client:
     @property
     def as_masked_json(self) -> dict[str, Any]:
         """The fields with their secrets masked."""
-        return self.as_json() | {
+        parameters = tuple((name, CREDENTIAL_MASK) for name, _ in self.parameters)
+        return replace(self, parameters=parameters).as_json() | {
             "token_url": mask_url(self.token_url),
             "client_secret": CREDENTIAL_MASK,
         }
@@ -80,26 +80,34 @@ class OAuth2Client:
     @property
     def sent_credentials(self) -> list[str]:
         """What a token request carries that must not be shown."""
-        return [self.client_secret, self.basic_login, *credentials_in_request(self.token_url)]
+        others = credentials_in_request(self.token_url, self.parameters)
+        return [self.client_secret, self.basic_login, *others]
 
-    def has_masked_values(self, masked_stored: Mapping[str, Any] | None) -> bool:
-        """Return whether the secret or token URL is a masked placeholder for the stored value."""
-        if masked_stored is None:
-            return False
-        return self.client_secret == CREDENTIAL_MASK or self.token_url == masked_stored["token_url"]
+    @property
+    def has_masked_values(self) -> bool:
+        """Whether a secret, a parameter or a part of the token URL stands for the stored one."""
+        values = [self.client_secret, *dict(self.parameters).values()]
+        return CREDENTIAL_MASK in values or is_masked_url(self.token_url)
 
     def with_stored_secrets(self, stored: OAuth2Client) -> OAuth2Client:
-        """Replace masked values with stored ones. A new token URL never gets the stored secret."""
-        is_same_url = self.token_url in (stored.token_url, stored.as_masked_json["token_url"])
-        if self.client_secret == CREDENTIAL_MASK and not is_same_url:
+        """Replace masked values with stored ones. A new token URL gets none of them."""
+        if not stands_for_url(self.token_url, stored.token_url):
             raise _invalid_field_error(
-                "oauth2", "a new token_url needs the client_secret again", "client_secret"
+                "oauth2",
+                "a new token_url needs the client_secret and any parameters again",
+                "client_secret" if self.client_secret == CREDENTIAL_MASK else "parameters",
             )
-        token_url = stored.token_url if is_same_url else self.token_url
-        secret = (
-            stored.client_secret if self.client_secret == CREDENTIAL_MASK else self.client_secret
+        secret = self.client_secret
+        if secret == CREDENTIAL_MASK:
+            secret = stored.client_secret
+        stored_parameters = dict(stored.parameters)
+        parameters = tuple(
+            (name, stored_parameters[name] if value == CREDENTIAL_MASK else value)
+            for name, value in self.parameters
         )
-        return replace(self, token_url=token_url, client_secret=secret)
+        return replace(
+            self, token_url=stored.token_url, client_secret=secret, parameters=parameters
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +146,7 @@ def check_token_origin(masked_url: str, rules: EndpointEgressRules) -> None:
 def parse_oauth2_client(
     value: object, rules: EndpointEgressRules, masked_stored: Mapping[str, Any] | None = None
 ) -> OAuth2Client | None:
-    """Validate a subscription's ``oauth2``. A masked secret or token URL is left masked."""
+    """Validate a subscription's ``oauth2``. Masked values are left masked."""
     if value is None:
         return None
     fields = _reject_unknown_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
@@ -148,7 +156,8 @@ def parse_oauth2_client(
         if name not in fields or (fields[name] == CREDENTIAL_MASK and masked_stored is None):
             raise _invalid_field_error("oauth2", f"{name} is missing", name)
     try:
-        fields["parameters"] = _parse_oauth2_parameters(fields.get("parameters", {}))
+        stored_names = (masked_stored or {}).get("parameters", ())
+        fields["parameters"] = _parse_oauth2_parameters(fields.get("parameters", {}), stored_names)
         for name in fields.keys() - {"token_url", "parameters"}:
             fields[name] = check_single_line_text(
                 fields[name], field=name, max_length=MAX_OAUTH2_VALUE_LENGTH
@@ -167,7 +176,7 @@ def parse_oauth2_client(
     return client
 
 
-def _parse_oauth2_parameters(value: object) -> dict[str, str]:
+def _parse_oauth2_parameters(value: object, stored_names: Container[str]) -> dict[str, str]:
     def parameters_error(why: str) -> InvalidInputError:
         return InvalidInputError("parameters", f"parameters: {why}")
 
@@ -175,22 +184,20 @@ def _parse_oauth2_parameters(value: object) -> dict[str, str]:
         raise parameters_error(
             f"expected an object of at most {MAX_OAUTH2_PARAMETERS} names and values"
         )
-    for name in value:
+    parameters = {}
+    for name, text in value.items():
         if not isinstance(name, str) or not _OAUTH2_PARAM_NAME_PATTERN.fullmatch(name):
             raise parameters_error("a name has 1 to 100 letters, digits and _.:-")
         if name in {"client_id", "client_secret", "scope", "audience", "resource"}:
             raise parameters_error(f"{name} has a field of its own")
-        if name in _SECRET_PARAMETER_NAMES:
-            raise parameters_error(
-                f"{name} is a secret, but parameters are shown and stored as they are"
-            )
-    return {
-        str(name): check_single_line_text(
+        if text in (None, ""):
+            continue
+        parameters[name] = check_single_line_text(
             text, field=f"parameters: {name}", max_length=MAX_OAUTH2_VALUE_LENGTH
         )
-        for name, text in value.items()
-        if text not in (None, "")
-    }
+        if parameters[name] == CREDENTIAL_MASK and name not in stored_names:
+            raise parameters_error(f"{name} has no saved value to keep; give it one, or remove it")
+    return parameters
 
 
 def parse_client_certificate(value: object) -> ClientCertificate | None:

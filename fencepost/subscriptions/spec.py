@@ -1,6 +1,6 @@
 """Validates the fields of new and updated subscriptions, including their custom headers."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import EllipsisType
 from typing import Any, Final, cast
@@ -35,7 +35,12 @@ from fencepost.subscriptions.options import (
     NumberType,
     SubscriptionOptions,
 )
-from fencepost.subscriptions.urls import ValidatedUrl, check_url, check_url_rejecting_masked
+from fencepost.subscriptions.urls import (
+    ValidatedUrl,
+    check_url,
+    check_url_rejecting_masked,
+    origin_of_url,
+)
 from fencepost.text import check_single_line_text, escape_multiline_text
 
 WRITABLE_FIELDS: Final = (
@@ -131,6 +136,7 @@ def parse_subscription_change(
     """Validate a PATCH. Raise InvalidInputError for the first invalid field.
 
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
+    A URL with another origin keeps no credentials: each must be given again or cleared.
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
     values = _check_field_names(fields, WRITABLE_FIELDS)
@@ -181,6 +187,14 @@ def parse_subscription_change(
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
         certificate=current.certificate_expires_at if certificate is ... else certificate,
     )
+    refuse_stored_credentials_elsewhere(
+        current,
+        endpoint.origin if endpoint else current.endpoint_origin,
+        client["token_url"] if client and oauth2 is not None else None,
+        kept_headers=[name for name, text in custom_headers.items() if text == CREDENTIAL_MASK],
+        keeps_oauth2=oauth2 is ... or (oauth2 is not None and oauth2.has_masked_values),
+        keeps_certificate=certificate is ...,
+    )
     return SubscriptionChange(
         terms=terms,
         endpoint=endpoint,
@@ -188,6 +202,44 @@ def parse_subscription_change(
         oauth2=oauth2,
         client_certificate=certificate,
     )
+
+
+def refuse_stored_credentials_elsewhere(
+    current: Subscription,
+    origin: str,
+    token_url: str | None,
+    *,
+    kept_headers: Sequence[str],
+    keeps_oauth2: bool,
+    keeps_certificate: bool,
+) -> None:
+    """Raise InvalidInputError if a change would send a credential that it keeps to another origin.
+
+    Whoever makes the change may be unable to read the credential, and may own the other server.
+    """
+    has_moved = origin != current.endpoint_origin
+    known_origins = {current.endpoint_origin}
+    if current.oauth2:
+        known_origins.add(origin_of_url(current.oauth2["token_url"]))
+    # The token server gets the client's secrets, and the certificate too.
+    has_new_token_server = token_url is not None and origin_of_url(token_url) not in known_origins
+    misdirected: dict[str, str] = {}
+    if has_moved and kept_headers:
+        noun = "header" if len(kept_headers) == 1 else "headers"
+        misdirected["headers"] = f"the {noun} {', '.join(kept_headers)}"
+    if has_moved or has_new_token_server:
+        if keeps_oauth2 and current.oauth2:
+            misdirected["oauth2"] = "the OAuth2 client"
+        if keeps_certificate and current.certificate_expires_at:
+            misdirected["client_certificate"] = "the client certificate"
+    if misdirected:
+        name = next(iter(misdirected))
+        raise InvalidInputError(
+            name,
+            f"{name}: Saved credentials are not sent to another server."
+            f" Give these again, or remove them: {'; '.join(misdirected.values())}.",
+            part="client_secret" if name == "oauth2" else None,
+        )
 
 
 def _is_echoed_certificate_summary(certificate: object, current: Subscription) -> bool:

@@ -27,6 +27,8 @@ _HOST_AND_PORT_PATTERN: Final = re.compile(
 _DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _MASKED_URL_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
+_MASKABLE_PART_PATTERN: Final = re.compile(r"\A[^/]*//[^/?]*|/[^/?]*|\?.*")
+"""Matches a URL's origin, each segment with its slash, and the query with its question mark."""
 # A name in braces. JSON does not match, and a UUID is too long for one part of a name.
 _PLACEHOLDER_PATTERN: Final = re.compile(
     r"\{ *[$.]*\w[\w-]{0,30}([.:\[|][^{}]{1,80})? *\}|<[\w.:-]{1,80}>"
@@ -147,9 +149,31 @@ def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
 def check_url_rejecting_masked(text: object, rules: EndpointEgressRules) -> ValidatedUrl:
     """Like ``check_url``, but refuse a URL that was copied or edited from its masked form."""
     endpoint = check_url(text, rules)
-    if _MASKED_URL_PART_PATTERN.search(endpoint.url):
+    if is_masked_url(endpoint.url):
         raise _invalid_url_error("*** stands for a hidden part of a URL; enter the whole URL")
     return endpoint
+
+
+def is_masked_url(text: str) -> bool:
+    """Return whether a part of a URL is hidden."""
+    return _MASKED_URL_PART_PATTERN.search(text) is not None
+
+
+def stands_for_url(text: object, url: str) -> bool:
+    """Return whether a text is this URL, in which any segments or the query may be masked."""
+    if not isinstance(text, str) or not is_masked_url(text):
+        return text == url
+    shown = _MASKABLE_PART_PATTERN.findall(text)
+    whole = _MASKABLE_PART_PATTERN.findall(url)
+    if len(shown) != len(whole) or shown[0] not in {whole[0], origin_of_url(url)}:
+        return False
+    pairs = zip(shown[1:], whole[1:], strict=True)
+    return all(one in {part, f"{part[0]}***"} for one, part in pairs)
+
+
+def origin_of_url(url: str) -> str:
+    """Return the origin of a valid URL, which may be masked."""
+    return parse_url_allowing_any_host(url).origin
 
 
 def url_warnings(url: str | None) -> list[str]:

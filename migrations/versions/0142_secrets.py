@@ -1,8 +1,48 @@
-"""Reserved."""
+"""Stored URLs show only common words of their paths, and the audit log no OAuth2 parameters.
+
+Locks: one batch of subscriptions or audit entries at a time.
+"""
+
+from typing import Any, LiteralString
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.store.schema import execute_sql
 
 revision = "0142"
 down_revision = "0141"
 
+_MASK_SUBSCRIPTIONS = """
+    WITH batch AS (SELECT id FROM webhook_subscriptions WHERE id > %s ORDER BY id LIMIT 500),
+    masked AS (
+        UPDATE webhook_subscriptions SET endpoint_masked = webhook_mask_path(endpoint_masked)
+         WHERE id = ANY (ARRAY(SELECT id FROM batch))
+           AND endpoint_masked <> webhook_mask_path(endpoint_masked)
+    )
+    SELECT id FROM batch ORDER BY id DESC LIMIT 1
+"""
+_MASK_AUDIT_ENTRIES = """
+    WITH batch AS (SELECT id FROM webhook_operator_actions WHERE id > %s ORDER BY id LIMIT 5000),
+    masked AS (
+        UPDATE webhook_operator_actions SET params = webhook_mask_fields(params)
+         WHERE id = ANY (ARRAY(SELECT id FROM batch))
+           AND action IN ('subscription.add', 'subscription.update') AND outcome = 'done'
+           AND params <> webhook_mask_fields(params)
+    )
+    SELECT id FROM batch ORDER BY id DESC LIMIT 1
+"""
+
 
 def upgrade() -> None:
-    """Nothing yet."""
+    """Programs of 0.8.0 keep running. The trail is immutable, and is masked when it is read."""
+    conn = execute_sql("0142_secrets.sql")
+    _run_in_batches(conn, _MASK_SUBSCRIPTIONS, UUID(int=0))
+    _run_in_batches(conn, _MASK_AUDIT_ENTRIES, 0)
+
+
+def _run_in_batches(conn: Connection[Any], statement: LiteralString, after: object) -> None:
+    while last := conn.execute(statement, (after,)).fetchone():
+        conn.commit()
+        execute_sql()  # limits the next transaction's waits for locks
+        (after,) = last

@@ -15,3 +15,4 @@ def upgrade() -> None:
     execute_sql("0144_functions.sql", "0144_fleet.sql")
     execute_in_views("0144_views.sql")
     execute_sql("0144_shut_out.sql")
+    execute_sql("0144_secrets.sql")

@@ -153,7 +153,7 @@ def test_a_failure_says_its_status_and_where_a_redirect_led() -> None:
     redirect = classify_attempt_result(
         AttemptResult(302, headers=(("Location", "https://other.example/a?key=s"),))
     )
-    assert redirect.message == "302 Found to https://other.example/a?***, not followed"
+    assert redirect.message == "302 Found to https://other.example/***?***, not followed"
     assert classify_attempt_result(AttemptResult(500, message="the body was cut off")).message == (
         "500 Internal Server Error; the body was cut off"
     )

@@ -11,6 +11,7 @@ from fencepost import publish
 from fencepost.producer import Producer
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.schema import migrate
+from fencepost.text import mask_url
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dumps import RELEASES, Dump, Tunnel
@@ -46,6 +47,8 @@ def check_history_is_unchanged(before, after):
         for old, new in zip(rows, after[table], strict=True):
             if old.get("event_type") == "fencepost.test" and old.get("next_attempt_at"):
                 old["max_attempts"] = new["max_attempts"]  # its next attempt becomes its last
+            for name in {"url", "endpoint_masked"} & set(old.get("params") or ()):
+                old["params"][name] = mask_url(old["params"][name])  # the path counts as secret
             assert {column: new[column] for column in old} == old, table
 
 

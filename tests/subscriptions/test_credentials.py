@@ -18,6 +18,7 @@ from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
+from fencepost.subscriptions.urls import origin_of_url
 
 RULES = EndpointEgressRules(allow_http=True)
 OAUTH2 = {
@@ -149,8 +150,10 @@ def test_credentials_are_sealed_kept_through_edits_and_removed(db, add, edit):
 
 def test_a_stored_client_secret_never_goes_to_another_token_url(add, edit):
     sub, _ = add(oauth2=OAUTH2)
-    with pytest.raises(InvalidInputError, match="needs the client_secret again"):
+    with pytest.raises(InvalidInputError, match="not sent to another server"):
         edit(sub, oauth2=sub.oauth2 | {"token_url": "https://other.example.com/"})
+    with pytest.raises(InvalidInputError, match="needs the client_secret and any parameters again"):
+        edit(sub, oauth2=sub.oauth2 | {"token_url": f"{origin_of_url(OAUTH2['token_url'])}/other"})
 
 
 def test_only_the_public_key_is_ever_shown(db, add, endpoint_keyring):

@@ -162,7 +162,7 @@ def test_url_and_headers_are_replaced_as_a_whole(
     changed = patch(
         db, endpoint_keyring, found.id, url="https://example.org/x", headers={"X-C": "3"}
     )
-    assert (changed.endpoint_masked, changed.header_names) == ("https://example.org/x", ("X-C",))
+    assert (changed.endpoint_masked, changed.header_names) == ("https://example.org/***", ("X-C",))
     stored = sealed(db, found.id)
     opened = endpoint_keyring.unseal_with_context(
         stored.endpoint_sealed, context=("endpoint", str(found.id))

@@ -9,7 +9,12 @@ from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointEgressRules
-from fencepost.subscriptions.urls import ValidatedUrl, check_url, resolve_ip_or_loopback_name
+from fencepost.subscriptions.urls import (
+    ValidatedUrl,
+    check_url,
+    resolve_ip_or_loopback_name,
+    stands_for_url,
+)
 from fencepost.text import mask_url, mask_url_path
 
 LOOPBACK = (ip_network("127.0.0.0/8"),)
@@ -34,7 +39,7 @@ def test_url_is_parsed_into_scheme_host_port_and_origin() -> None:
         host="hooks.example.com",
         port=443,
         origin="https://hooks.example.com",
-        masked="https://hooks.example.com/in/orders",
+        masked="https://hooks.example.com/in/***",
     )
 
 
@@ -262,14 +267,14 @@ def test_url_is_normalised() -> None:
     [
         ("https://example.com/", "https://example.com/"),
         ("https://example.com", "https://example.com"),
+        ("https://example.com/api/v1/webhooks/", "https://example.com/api/v1/webhooks/"),
+        ("https://example.com/v1/hooks/order-service", "https://example.com/v1/hooks/***"),
         (
-            "https://example.com/v1/hooks/order-service",
-            "https://example.com/v1/hooks/order-service",
+            "https://example.com/hooks/catch/1234567/3bq9xkz/",
+            "https://example.com/hooks/catch/***/***/",
         ),
-        (
-            "https://example.com/stripe_webhook_receiver",
-            "https://example.com/stripe_webhook_receiver",
-        ),
+        ("https://example.com/wqhzkrtbnvxplm", "https://example.com/***"),
+        ("https://example.com/x/Hooks/hooks-a", "https://example.com/***/***/***"),
         ("https://example.com/hook?token=abc", "https://example.com/hook?***"),
         ("https://example.com/hook?", "https://example.com/hook?***"),
         (
@@ -285,7 +290,7 @@ def test_url_is_normalised() -> None:
         ("https://example.com/key=v", "https://example.com/***"),
     ],
 )
-def test_token_like_path_segments_and_queries_are_masked(url: str, masked: str) -> None:
+def test_queries_and_all_segments_but_common_words_are_masked(url: str, masked: str) -> None:
     assert check(url).masked == masked
 
 
@@ -350,7 +355,7 @@ def test_localhost_resolves_only_to_allowed_loopback_addresses() -> None:
 
 
 def test_masking_keeps_the_number_of_segments() -> None:
-    assert mask_url_path("//a//0123456789/") == "//a//***/"
+    assert mask_url_path("//in//0123456789/") == "//in//***/"
 
 
 @pytest.mark.parametrize(
@@ -359,7 +364,7 @@ def test_masking_keeps_the_number_of_segments() -> None:
         ("https://example.com/hooks/T0KEN123456?key=s#x", "https://example.com/hooks/***?***"),
         ("https://dana:s3cret@example.com:8443/", "https://example.com:8443/"),
         ("/hooks/T0KEN123456", "/hooks/***"),
-        ("//example.com//a//0123456789", "//example.com//a//***"),
+        ("//example.com//in//0123456789", "//example.com//in//***"),
         ("?key=s", "?***"),
         ("dana:s3cret@example.com", "dana:***"),
         ("", ""),
@@ -367,3 +372,23 @@ def test_masking_keeps_the_number_of_segments() -> None:
 )
 def test_mask_url_hides_credentials_and_tokens_in_unvalidated_urls(url: str, masked: str) -> None:
     assert mask_url(url) == masked
+
+
+@pytest.mark.parametrize(
+    ("text", "is_same"),
+    [
+        ("https://example.com:443/orders/T0ken?key=a/b", True),
+        ("https://example.com/***/***?***", True),
+        ("https://example.com:443/orders/***?***", True),
+        ("https://example.com/refunds/***?***", False),
+        ("https://example.com/***/***", False),
+        ("https://example.com/***?***", False),
+        ("https://example.com/***/***/***", False),
+        ("https://example.org/***/***?***", False),
+        ("https://***/***/***?***", False),
+        ("/***", False),
+        (None, False),
+    ],
+)
+def test_a_masked_url_stands_only_for_one_that_agrees_with_what_it_shows(text, is_same):
+    assert stands_for_url(text, "https://example.com:443/orders/T0ken?key=a/b") is is_same

@@ -59,7 +59,7 @@ CLEAR: Final[Mapping[str, tuple[str, ...]]] = {
     "names of subscriptions, users, API tokens and custom headers": (
         "clearname", "clearuser", "the admin", "X-Clearheader",
     ),
-    "origin and plain words of an endpoint's URL": ("clear.localhost", "clearpath"),
+    "origin and common words of an endpoint's URL": ("clear.localhost", "/callbacks/"),
     "reasons of replays and discards": ("clearreason",),
 }  # fmt: skip
 """What a dump shows, with an example of each."""

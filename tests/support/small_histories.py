@@ -303,7 +303,8 @@ class History:
         world = self.world
         self.say(f"{endpoint.name} gets a plain URL, which the workers forbid.")
         address = f"/subscriptions/{endpoint.id}"
-        self.calls.patch(address, json={"url": f"http://{endpoint.name}.example/"})
+        # Another scheme is another origin, which keeps no headers.
+        self.calls.patch(address, json={"url": f"http://{endpoint.name}.example/", "headers": None})
         world.simulation.restart_workers(allow_http=0)
         endpoint.bans.append(Span(world.now))
         self._publish(endpoint, 2)

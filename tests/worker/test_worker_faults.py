@@ -119,9 +119,9 @@ def test_refused_outcome_blocks_no_others_and_its_content_is_not_logged(
 ) -> None:
     db.execute(
         "ALTER TABLE webhook_delivery_attempts ADD CONSTRAINT odd"
-        " CHECK (error_message NOT LIKE '%token-in-a-path%')"
+        " CHECK (error_message NOT LIKE '%token-in-a-host%')"
     )
-    away = Answer(302, {"Location": "http://127.0.0.1/token-in-a-path"})
+    away = Answer(302, {"Location": "http://token-in-a-host.test/"})
     with Receiver(away) as odd, Receiver(200) as well, run() as running:
         subscribe(db, endpoint_keyring, odd.url)
         subscribe(db, endpoint_keyring, well.url)
@@ -131,7 +131,7 @@ def test_refused_outcome_blocks_no_others_and_its_content_is_not_logged(
         assert running.end() == 0
         check(db, odd.requests + well.requests)
     assert "row.refused step=settle" in caplog.text
-    assert "token-in-a-path" not in caplog.text
+    assert "token-in-a-host" not in caplog.text
 
 
 def test_worker_keeps_unwritable_outcomes_and_stops_sending_meanwhile(

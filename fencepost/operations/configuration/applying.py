@@ -42,9 +42,10 @@ from fencepost.subscriptions.spec import (
     SubscriptionSpec,
     check_expressions,
     parse_subscription_spec,
+    refuse_stored_credentials_elsewhere,
 )
 from fencepost.subscriptions.states import Audience, ChangeCause, SubscriptionState, causes_told_to
-from fencepost.subscriptions.urls import url_warnings
+from fencepost.subscriptions.urls import is_masked_url, stands_for_url, url_warnings
 from fencepost.text import mask_url
 
 ALERT_EVENT_TYPE_GLOB: Final = "fencepost.*"
@@ -540,7 +541,7 @@ class Plan:
                 raise InvalidInputError(flag, f"{flag} must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
             fields["event_types"] = [ALERT_EVENT_TYPE_GLOB]
-        fields["url"] = _unmask_url(fields["url"], old, secrets)
+        fields["url"] = _unmask_url(fields["url"], secrets)
         if headers := fields.get("headers"):
             fields["headers"] = _unmask_headers(headers, secrets)
         if oauth2 := fields.get("oauth2"):
@@ -553,6 +554,7 @@ class Plan:
         if old and not old.signature_header and spec.terms.signature_format == old.signature_format:
             # An export may name the header that the scheme has anyway, which is no change.
             spec = replace(spec, terms=replace(spec.terms, signature_header=None))
+        _refuse_masked_credentials_elsewhere(old, entry_fields, spec)
         if stored_certificate and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
         if section == "alerts" and section_for_subscription(spec.terms.event_types) != section:
@@ -643,11 +645,7 @@ def _has_tenant_limits(settings: Mapping[str, object]) -> bool:
 
 def _restore_masked_value(name: str, text: str | None, stored: str | None) -> str | None:
     """Return ``stored``, or else ``text``. Raise if ``text`` is masked and nothing is stored."""
-    if (
-        stored is None
-        and text
-        and (text == CREDENTIAL_MASK or "/***" in text or text.endswith("?***"))
-    ):
+    if stored is None and text and (text == CREDENTIAL_MASK or is_masked_url(text)):
         raise InvalidInputError(
             name,
             f"{name}: a masked value keeps the stored one, but none matches; give it in full,"
@@ -656,11 +654,8 @@ def _restore_masked_value(name: str, text: str | None, stored: str | None) -> st
     return text if stored is None else stored
 
 
-def _unmask_url(
-    url: str, old: Subscription | None, secrets: SubscriptionSecrets | None
-) -> str | None:
-    is_unchanged = old and url == old.endpoint_masked
-    stored_url = secrets.url if secrets and is_unchanged else None
+def _unmask_url(url: str, secrets: SubscriptionSecrets | None) -> str | None:
+    stored_url = secrets.url if secrets and stands_for_url(url, secrets.url) else None
     return _restore_masked_value("url", url, stored_url)
 
 
@@ -676,20 +671,47 @@ def _unmask_headers(
 
 
 def _unmask_oauth2(oauth2: dict[str, Any], secrets: SubscriptionSecrets | None) -> dict[str, Any]:
-    """Restore masked OAuth2 values. The stored client secret is reused only with its token URL."""
-    client = secrets and secrets.oauth2
+    """Restore masked OAuth2 values. The stored ones are reused only with their token URL."""
+    client = secrets.oauth2 if secrets else None
     url = oauth2.get("token_url")
-    secret = oauth2.get("client_secret")
-    if client and url in (client.token_url, client.as_masked_json["token_url"]):
-        url = client.token_url
-        if secret == CREDENTIAL_MASK:
-            secret = client.client_secret
-    if secret == CREDENTIAL_MASK:
-        _restore_masked_value("oauth2", secret, None)  # raises: none is stored for this URL
+    stored = client.as_json() if client and stands_for_url(url, client.token_url) else {}
+
+    def restore(name: str, given: Mapping[str, Any], kept: Mapping[str, Any]) -> object:
+        if given.get(name) != CREDENTIAL_MASK:
+            return given.get(name)
+        return _restore_masked_value("oauth2", CREDENTIAL_MASK, kept.get(name))
+
+    parameters = oauth2.get("parameters") or {}
     return oauth2 | {
-        "token_url": _restore_masked_value("oauth2", url, None),
-        "client_secret": secret,
+        "token_url": _restore_masked_value("oauth2", url, stored.get("token_url")),
+        "client_secret": restore("client_secret", oauth2, stored),
+        "parameters": {
+            name: restore(name, parameters, stored.get("parameters", {})) for name in parameters
+        },
     }
+
+
+def _refuse_masked_credentials_elsewhere(
+    old: Subscription | None, fields: Mapping[str, Any], spec: SubscriptionSpec
+) -> None:
+    """Raise InvalidInputError if an entry keeps a stored credential for another origin."""
+    if old is None or fields["url"] is _PLACEHOLDER_BY_INVALID_FIELD["url"]:
+        return
+    headers = fields.get("headers") or {}
+    oauth2 = fields.get("oauth2")
+    refuse_stored_credentials_elsewhere(
+        old,
+        spec.endpoint.origin,
+        spec.oauth2.token_url if spec.oauth2 else None,
+        kept_headers=[name for name, text in headers.items() if text == CREDENTIAL_MASK],
+        keeps_oauth2=bool(oauth2 and _has_masked_oauth2_values(oauth2)),
+        keeps_certificate=fields.get("client_certificate") == CREDENTIAL_MASK,
+    )
+
+
+def _has_masked_oauth2_values(oauth2: Mapping[str, Any]) -> bool:
+    values = [oauth2["client_secret"], *(oauth2.get("parameters") or {}).values()]
+    return CREDENTIAL_MASK in values or is_masked_url(oauth2["token_url"])
 
 
 def _pop_unchanged_certificate(
@@ -747,7 +769,8 @@ def _subscription_fields_to_diff(
                 fields[f"oauth2.{name}"] = value and _SecretWithMask(
                     value, client.as_masked_json[name]
                 )
-        fields |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
+        for name, text in client.parameters:
+            fields[f"oauth2.parameters.{name}"] = _SecretWithMask(text)
     if certificate := secrets.client_certificate:
         shown = f"{certificate.subject}, expires {certificate.expires_at:%Y-%m-%d}"
         fields["client_certificate"] = _SecretWithMask(certificate, shown)

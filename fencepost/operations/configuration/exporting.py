@@ -154,6 +154,10 @@ def _seal_secret_fields(
             "token_url": seal_if_sensitive(client.token_url, fields["oauth2"]["token_url"]),
             "client_secret": seal_if_sensitive(client.client_secret),
         }
+        if client.parameters:
+            fields["oauth2"]["parameters"] = {
+                name: seal_if_sensitive(text) for name, text in client.parameters
+            }
     if certificate := secrets.client_certificate:
         fields["client_certificate"] = {
             "certificate": certificate.certificate,

@@ -88,14 +88,28 @@ def seal_oauth2(
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(without_oauth2_secret(client.as_masked_json)),
+        "oauth2": Jsonb(oauth2_in_clear(client.as_masked_json)),
         "oauth2_sealed": keyring.seal_with_context(text, context=("oauth2", str(subscription_id))),
     }
 
 
-def without_oauth2_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop the masked secret, because the database's encoding may lack the mask's characters."""
-    return {name: value for name, value in oauth2.items() if name != "client_secret"}
+def oauth2_in_clear(masked: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what is stored unencrypted of a client. Of its parameters, that is a list of names.
+
+    It has no masks, because the database's encoding may lack their characters.
+    """
+    clear = {name: value for name, value in masked.items() if name != "client_secret"}
+    if "parameters" in clear:
+        clear["parameters"] = list(clear["parameters"])
+    return clear
+
+
+def oauth2_with_masks(clear: Mapping[str, Any]) -> dict[str, Any]:
+    """Undo ``oauth2_in_clear``."""
+    masked = {**clear, "client_secret": CREDENTIAL_MASK}
+    if "parameters" in masked:
+        masked["parameters"] = dict.fromkeys(masked["parameters"], CREDENTIAL_MASK)
+    return masked
 
 
 def seal_client_certificate(

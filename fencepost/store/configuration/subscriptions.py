@@ -275,7 +275,7 @@ def update_subscription(
     _check_secrets_valid_in_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and CREDENTIAL_MASK in headers.values():
         headers = secrets.restore_masked_headers(conn, endpoint_keyring, subscription_id, headers)
-    if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values(previous.oauth2):
+    if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values:
         oauth2 = secrets.restore_masked_oauth2(conn, endpoint_keyring, subscription_id, oauth2)
     params = {
         "id": subscription_id,
@@ -316,7 +316,7 @@ def _changed_fields_for_audit(
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_timestamp(after["certificate_expires_at"])
     if change.oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2 and secrets.without_oauth2_secret(updated.oauth2)
+        changed["oauth2"] = updated.oauth2 and secrets.oauth2_in_clear(updated.oauth2)
     return changed
 
 
@@ -431,7 +431,7 @@ def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
 
 def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
     if columns["oauth2"]:
-        columns["oauth2"] = columns["oauth2"] | {"client_secret": CREDENTIAL_MASK}
+        columns["oauth2"] = secrets.oauth2_with_masks(columns["oauth2"])
     columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
     return Subscription(**columns)
 

@@ -13,7 +13,7 @@ LIFE = timedelta(minutes=10)
 CREDENTIALS = """
     SELECT id::text, scopes, expires_at FROM webhook_api_tokens
     UNION ALL SELECT id::text, scopes, expires_at FROM webhook_tenant_tokens
-    UNION ALL SELECT id::text, '{subscriptions, deliveries, replays}', ends_by
+    UNION ALL SELECT id::text, '{portal-links}', ends_by
                 FROM webhook_tenant_sessions
     UNION ALL SELECT concat(id, role, password_hash), NULL, NULL
                 FROM webhook_users WHERE disabled_at IS NULL
@@ -30,7 +30,7 @@ def api_of(app, text):
     "terms",
     [
         {"life": LIFE},
-        {"scopes": [each for each in TOKEN_SCOPES if each not in {"deliveries", "portal-links"}]},
+        {"scopes": [each for each in TOKEN_SCOPES if each != "portal-links"]},
     ],
     ids=["life", "scopes"],
 )
@@ -84,12 +84,18 @@ def test_a_portal_session_ends_with_the_token_that_made_its_link(app, records):
     assert guest.get("/portal/subscriptions").status_code == 401
 
 
-def test_a_portal_link_needs_the_scopes_that_it_passes_on_whoever_made_the_token(app, records):
-    api = api_of(app, records.token("admin", scopes=["tenants", "replays"]))
-    refusal = api.post("/tenants/acme/portal-link", status=403)
-    assert "deliveries, subscriptions" in refusal["detail"]
+@pytest.mark.parametrize(
+    "scopes", [["tenants"], ["tenants", "deliveries", "replays", "subscriptions"]]
+)
+def test_a_portal_link_needs_its_own_scope_whoever_made_the_token(app, records, scopes):
+    text = records.token("admin", scopes=scopes)
+    api = api_of(app, text)
+    assert "portal-links" in api.post("/tenants/acme/portal-link", status=403)["detail"]
     records.conn.execute("UPDATE webhook_api_tokens SET created_by = NULL")
     api.post("/tenants/acme/portal-link", status=403)
+    bearer = {"Authorization": f"Bearer {text}"}
+    assert api.client.post("/tenants/acme/portal-link", headers=bearer).status_code == 403
+    assert not records.value("SELECT count(*) FROM webhook_tenant_sessions")
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])

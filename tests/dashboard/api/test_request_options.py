@@ -55,8 +55,8 @@ def test_subscription_json_hides_credentials_and_can_be_patched_back(api, receiv
     path = f"/subscriptions/{made['id']}"
     shown = api.get(path)
     assert shown.items() >= options.items()
-    assert shown["oauth2"].items() >= more.items()
-    for bad in ({"password": "a"}, {"scope": "a"}, {"a b": "c"}, {"a": 1}, {"a": "\0"}, ["a"]):
+    assert shown["oauth2"].items() >= (more | {"parameters": {"organization": "••••"}}).items()
+    for bad in ({"unsaved": "••••"}, {"scope": "a"}, {"a b": "c"}, {"a": 1}, {"a": "\0"}, ["a"]):
         refused = api.call("PATCH", path, json={"oauth2": oauth2 | {"parameters": bad}})
         assert (refused.status_code, "oauth2" in refused.text) == (422, True), refused.text
     assert (shown["oauth2"]["client_id"], shown["client_certificate"]["subject"]) == (
@@ -67,6 +67,7 @@ def test_subscription_json_hides_credentials_and_can_be_patched_back(api, receiv
     )
     everything = json.dumps([made, api.get("/subscriptions"), api.get("/audit")])
     assert "hunter2" not in everything
+    assert "org_7" not in everything
     assert pair["key"].splitlines()[1] not in everything
     removed = api.call("PATCH", path, json={"oauth2": None, "client_certificate": None}).json
     assert (removed["oauth2"], removed["client_certificate"]) == (None, None)

@@ -272,3 +272,25 @@ def test_only_its_customer_reads_a_transformed_body(app, records, sub, viewer):
     assert other.get(f"/portal{path}/payload?as=body").status_code == 404
     assert viewer.get(f"{path}/payload?as=body").status_code == 404
     assert "in_7" not in viewer.get(f"{path}?tab=payload").text
+
+
+def test_a_url_on_another_server_needs_every_credential_again(user, sub, stored):
+    before = stored(sub)
+    moved = {"url": "https://other.example.test/in"}
+    refusal = user.submit(sub, status=422, **moved)
+    assert "the header X-Api-Key; the OAuth2 client; the client certificate" in refusal
+    client = every_option()["oauth2"]
+    again = [
+        {"headers": "X-Api-Key: new"},
+        {"client_secret": "new"},
+        {"token_url": client["token_url"], "parameters": "region=us"},
+        certificate(),
+    ]
+    for left_out in again:
+        given = {k: v for each in again if each is not left_out for k, v in each.items()}
+        user.submit(sub, status=422, **moved, **given)
+    assert stored(sub) == before
+    user.submit(sub, **moved, **{k: v for each in again for k, v in each.items()})
+    _, secrets = stored(sub)
+    assert (secrets.url, secrets.headers) == (moved["url"], {"X-Api-Key": "new"})
+    assert secrets.oauth2.parameters == (("region", "us"),)

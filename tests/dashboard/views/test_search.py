@@ -129,13 +129,13 @@ def test_search_at_its_scan_limit_links_to_older_events(
         "5xx",
         "4711",
         "127.0.0.1",
-        "http://127.0.0.1:9009/b",
+        "http://127.0.0.1:9009/hooks",
     ],
 )
 def test_a_type_a_status_a_customer_or_a_url_becomes_a_filter(viewer, records, text):
-    wanted = records.subscription("wanted", tenant="4711", url="http://127.0.0.1:9009/b").id
+    wanted = records.subscription("wanted", tenant="4711", url="http://127.0.0.1:9009/hooks").id
     records.subscription("same host", tenant="4712", url="http://127.0.0.1:9009/a")
-    other = records.subscription("other", tenant="47110", url="https://example.test/b").id
+    other = records.subscription("other", tenant="47110", url="https://example.test/hooks").id
     (delivery,) = records.deliveries(wanted, event_type="invoice.overdue")
     records.conn.execute("INSERT INTO webhook_published_types VALUES ('invoice.overdue', now())")
     for status in (503, 200):

@@ -52,4 +52,5 @@ def test_it_shows_how_a_token_is_requested(app, records, viewer):
     oauth2 = {"token_url": "https://a.example/token", "client_id": "me", "client_secret": "hush"}
     sub = api.subscribe(oauth2=oauth2 | {"client_auth": "body", "parameters": {"realm": "zebra"}})
     page = viewer.get(f"/subscriptions/{sub['id']}?tab=settings").text
-    assert ("zebra" in page, "in the body)" in page, "hush" in page) == (True, True, False)
+    assert ("realm" in page, "in the body)" in page) == (True, True)
+    assert ("zebra" in page, "hush" in page) == (False, False)

@@ -7,7 +7,10 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
+from fencepost.dashboard.ui.revealing import endpoint_urls_if_admin
 from fencepost.encryption.keyring import Keyring
+from fencepost.store.health.incidents import read_failed_attempt
+from support.dashboard import portal_client
 from support.records import Records
 
 pytestmark = pytest.mark.slow
@@ -62,3 +65,58 @@ def test_url_stays_masked_if_its_encryption_key_is_missing(
     headers = {"Authorization": f"Bearer {records.token('admin')}"}
     told: Any = client.get(f"/api/v1/subscriptions/{sub.id}", headers=headers).json
     assert told["url"] == MASKED
+
+
+@pytest.mark.parametrize("path", ["/hooks/catch/1234567/3bq9xkz/", "/wqhzkrtbnvxplm"])
+def test_a_token_that_looks_like_a_word_is_neither_shown_nor_stored(app, records, viewer, path):
+    url, token = f"https://hooks.example.test{path}", path.strip("/").rpartition("/")[2]
+    sub = records.subscription(url=url, tenant="acme")
+    (failed,) = records.deliveries(sub.id)
+    records.send(failed, 503)
+    settings = f"/subscriptions/{sub.id}?tab=settings"
+    for page in (settings, "/subscriptions", f"/deliveries/{failed}?tab=attempts", "/audit"):
+        assert token not in viewer.get(page).text
+    for table in ("subscriptions", "operator_actions", "delivery_attempts"):
+        assert token not in records.value(f"SELECT json_agg(t)::text FROM webhook_{table} t")
+    assert url in portal_client(app, records).get(f"/portal{settings}").text
+
+
+def test_a_token_that_cannot_reveal_secrets_sees_no_whole_url(app, records):
+    sub = records.subscription(url=URL)
+    for scope, urls in (("incidents", {}), ("subscriptions", {sub.id: URL})):
+        bearer = {"Authorization": f"Bearer {records.token('admin', scopes=[scope])}"}
+        with app.test_request_context(f"/api/v1/{scope}", headers=bearer):
+            app.preprocess_request()
+            assert endpoint_urls_if_admin([sub.id]) == urls
+
+
+def test_a_trail_that_was_written_with_less_masking_shows_no_path(app, records, viewer):
+    url = "https://hooks.example.test/wqhzkrtbnvxplm"
+    sub = records.subscription(url=url, tenant="acme")
+    (failed,) = records.deliveries(sub.id)
+    records.send(failed, 301)
+    with records.conn.transaction():
+        records.conn.execute(
+            "ALTER TABLE webhook_delivery_attempts DISABLE TRIGGER webhook_trail_append_only"
+        )
+        for state, change, value in (
+            ("ATTEMPTED", "detail = detail || jsonb_build_object('url', %s::text)", url),
+            ("FAILED", "error_message = %s", f"302 Found to {url}/, not followed"),
+        ):
+            query = f"UPDATE webhook_delivery_attempts SET {change} WHERE state = '{state}'"
+            records.conn.execute(query, (value,))
+    delivery = f"/deliveries/{failed}"
+    bearer = {"Authorization": f"Bearer {records.token('viewer')}"}
+    answers = [viewer.get(path) for path in (
+        delivery, f"{delivery}?tab=attempts", f"{delivery}/attempts/1", f"{delivery}/trail.csv",
+        "/deliveries", "/dlq", f"/subscriptions/{sub.id}",
+    )]  # fmt: skip
+    answers.append(viewer.get(f"/api/v1{delivery}/timeline", headers=bearer))
+    answers.append(viewer.get(f"/api/v1{delivery}/attempts/1", headers=bearer))
+    answers.append(portal_client(app, records).get(f"/portal{delivery}", follow_redirects=True))
+    assert {each.status_code for each in answers} == {200}
+    shown = "".join(each.text for each in answers)
+    assert "wqhzkrtbnvxplm" not in shown
+    assert "to https://hooks.example.test/***/, not followed" in shown
+    seq = records.value("SELECT seq FROM webhook_delivery_attempts WHERE state = 'FAILED'")
+    assert read_failed_attempt(records.conn, failed, seq).message.endswith("/***/, not followed")

@@ -158,7 +158,7 @@ def subscribe(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
         receiver = fencepost.start_receiver(name, json.dumps(script))
         ports[name] = int(receiver.url.rpartition(":")[2])
     for name, port in ports.items():
-        path = f"clearpath/{mark('path')}?token={mark('query')}"
+        path = f"callbacks/wqhzkrtbnvxplm/{mark('path')}?token={mark('query')}"
         body = {
             "name": f"clearname {name}",
             "url": f"http://clear.localhost:{port}/{path}",
@@ -168,7 +168,14 @@ def subscribe(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
         made = api.call("POST", "/subscriptions", status=201, json=body)
         rotated = api.call("POST", f"/subscriptions/{made['id']}/rotate-secret")
         traces.hide("signing secrets", made["secret"], rotated["secret"])
-    traces.hide("tokens in the path or the query of an endpoint's URL", mark("path"), mark("query"))
+    in_url = ("wqhzkrtbnvxplm", mark("path"), mark("query"))
+    traces.hide("tokens in the path or the query of an endpoint's URL", *in_url)
+    client = {"token_url": f"http://clear.localhost:{ports['away']}/token", "client_id": "id"}
+    client |= {"client_secret": mark("client"), "parameters": {"account": mark("parameter")}}
+    body |= {"name": "with OAuth2", "event_types": ["never.published"], "oauth2": client}
+    made = api.call("POST", "/subscriptions", status=201, json=body)
+    traces.hide("signing secrets", made["secret"])
+    traces.hide("values of OAuth2's secret and parameters", mark("client"), mark("parameter"))
     traces.hide("values of custom headers", mark("header"))
     traces.hide("what receivers answered", mark("answer"))
 

@@ -175,20 +175,20 @@ def test_c122_retry_uses_and_records_the_edited_url(
     db: Connection[Any], people: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver:
-        receiver.script = lambda got: Answer(503, hold=True) if got.target == "/a" else Answer(200)
-        sub, _ = subscribe(db, endpoint_keyring, f"{receiver.url}/a")
+        receiver.script = lambda got: Answer(503, hold=True) if got.target == "/v1" else Answer(200)
+        sub, _ = subscribe(db, endpoint_keyring, f"{receiver.url}/v1")
         publish(db, "a.b")
         receiver.wait_for(1)
         with people.transaction():
             now = subscriptions.lock_subscription(people, sub)
-            change = parse_subscription_change({"url": f"{receiver.url}/b"}, now, RULES)
+            change = parse_subscription_change({"url": f"{receiver.url}/v2"}, now, RULES)
             subscriptions.update_subscription(people, endpoint_keyring, sub, change, actor="dana")
         receiver.release()
         wait_for(db, "DELIVERED", attempts=2)
-        assert [got.target for got in receiver.requests] == ["/a", "/b"]
+        assert [got.target for got in receiver.requests] == ["/v1", "/v2"]
         check(db, receiver.requests)
     told = db.execute(
         "SELECT detail ->> 'url' FROM webhook_delivery_attempts"
         " WHERE state = 'ATTEMPTED' ORDER BY seq"
     ).fetchall()
-    assert [url for (url,) in told] == [f"{receiver.url}/a", f"{receiver.url}/b"]
+    assert [url for (url,) in told] == [f"{receiver.url}/v1", f"{receiver.url}/v2"]
