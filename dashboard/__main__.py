@@ -298,6 +298,7 @@ class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn ha
         memory.tune_malloc_and_gc()
         with app.app_context():
             engine = app.extensions["sqlalchemy"].engine
+            app.extensions["fencepost"].in_force.refresh(must_know=False)
         threading.Thread(
             target=run_spare_connection_reaper, args=(engine,), name="pools", daemon=True
         ).start()

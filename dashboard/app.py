@@ -4,11 +4,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from flask import Flask, g
+from flask import Flask, g, request
 
 from fencepost.dashboard import auth, security, views
 from fencepost.dashboard.api import openapi
 from fencepost.dashboard.api.routes import blueprint as api
+from fencepost.dashboard.choices import SettingsInForce
 from fencepost.dashboard.db import database
 from fencepost.dashboard.db.database import ReplicaReadRouter
 from fencepost.dashboard.db.models import db
@@ -40,6 +41,12 @@ def _coalescing_delay_seconds(hub: StreamHub) -> float:
     return min(_MAX_COALESCE_DELAY_SECONDS, hub.stream_count * _COALESCE_DELAY_PER_STREAM)
 
 
+def _refresh_settings(in_force: SettingsInForce) -> None:
+    """A request that may write is refused until the installation's choices are known."""
+    if request.blueprint != "assets" and request.endpoint not in admission.HEALTH_PROBE_ROUTES:
+        in_force.refresh(must_know=request.method not in {"GET", "HEAD", "OPTIONS"})
+
+
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     """Create the application without opening a connection, so that a server can fork afterwards.
 
@@ -59,7 +66,8 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.jinja_env.lstrip_blocks = True
     app.jinja_env.add_extension(WhitespaceCollapsingExtension)
     app.url_map.strict_slashes = False
-    security.mount_portal(app, settings.conventions.portal_cookie_prefix)
+    in_force = SettingsInForce(settings)
+    security.mount_portal(app, lambda: in_force.current.conventions.portal_cookie_prefix)
     if settings.proxy_hops:
         security.trust_proxies(app, settings.proxy_hops)
     security.install_trusted_host_check(app, settings.trusted_hosts)
@@ -68,7 +76,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         hub = StreamHub(DatabaseChangePoller(db.engine), limit=streams)
     key_store = DatabaseKeyStore(settings, "dashboard")
     app.extensions["fencepost"] = ProcessServices(
-        settings=settings,
+        in_force=in_force,
         keyring=settings.keyring(key_store),
         endpoint_keyring=settings.endpoint_keyring(key_store),
         secret=settings.cookie_signing_key(),
@@ -81,6 +89,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     security.install_security_headers(app)
     errors.init_app(app)
     admission.init_app(app)
+    app.before_request(partial(_refresh_settings, in_force))
     auth.init_app(app)
     security.install_csrf_protection(app)
     window.init_app(app)

@@ -12,6 +12,7 @@ from uuid import uuid4
 from flask import Flask, Response, current_app, g, has_request_context, request
 
 from fencepost.dashboard.access.cursors import TenantCursorCodec
+from fencepost.dashboard.choices import SettingsInForce
 from fencepost.dashboard.db.database import ReplicaReadRouter
 from fencepost.dashboard.live import StreamHub
 from fencepost.deliveries.pagination import CursorCodec
@@ -47,7 +48,7 @@ _TERMS_TO_REWORD_PATTERN: Final = re.compile(
 class ProcessServices:
     """The settings, keys and services that all requests in a process share."""
 
-    settings: Settings
+    in_force: SettingsInForce = field(repr=False)
     keyring: Keyring = field(repr=False)
     endpoint_keyring: Keyring = field(repr=False)
     secret: bytes = field(repr=False)
@@ -55,6 +56,11 @@ class ProcessServices:
     coalescer: CallCoalescer[Response] = field(repr=False)
     replica: ReplicaReadRouter = field(repr=False)
     stoppage: RecentResult[Stoppage | None] = field(repr=False)
+
+    @property
+    def settings(self) -> Settings:
+        """The process's settings, with the installation's choices for those that it lacks."""
+        return self.in_force.current
 
     def cursor_codec(self) -> CursorCodec:
         """Return the codec for this actor's pagination cursors. A tenant's are encrypted."""

@@ -4,7 +4,7 @@ import hashlib
 import hmac
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 from urllib.parse import urlsplit
 from wsgiref.types import StartResponse, WSGIEnvironment
@@ -231,7 +231,7 @@ def _is_probe_or_scrape() -> bool:
     return request.endpoint in auth.PROBE_ROUTES
 
 
-def mount_portal(app: Flask, cookie_prefix: str) -> None:
+def mount_portal(app: Flask, cookie_prefix: Callable[[], str]) -> None:
     """Serve the application a second time below ``/portal``, where ``url_for`` then points."""
     inner = app.wsgi_app
 
@@ -239,7 +239,7 @@ def mount_portal(app: Flask, cookie_prefix: str) -> None:
         environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
         if is_path_under(environ.get("PATH_INFO", ""), PORTAL_PATH):
-            environ = tabs.mount_session_url_prefix(environ, cookie_prefix)
+            environ = tabs.mount_session_url_prefix(environ, cookie_prefix())
         return inner(environ, start_response)
 
     app.wsgi_app = portal_middleware  # type: ignore[method-assign]

@@ -6,6 +6,8 @@ from typing import Final
 from markdown_tables import table
 
 from fencepost.settings import SETTING_DEFINITIONS
+from fencepost.settings.choices import REMEMBERED
+from fencepost.settings.table import SettingDefinition
 from fencepost.subscriptions.options import OPTIONS_BY_NAME, OptionDefinition
 
 _SIGNATURE: Final = (
@@ -50,10 +52,15 @@ _OPTIONS_BY_HEADING: Final = {
 def settings() -> str:
     """Return every setting, with the required ones first."""
     rows = {
-        each.field_name: (f"`{each.name}`", f"{each.shown} {each.unit}".strip(), f"{each.help}.")
+        each.field_name: (f"`{each.name}`", f"{each.shown} {each.unit}".strip(), _explain(each))
         for each in SETTING_DEFINITIONS
     }
     return "\n\n".join(_sections(_SETTINGS_BY_HEADING, ("Variable", "Default", "Meaning"), rows))
+
+
+def _explain(setting: SettingDefinition) -> str:
+    mark = " *Remembered.*" if setting.field_name in REMEMBERED else ""
+    return f"{setting.help}.{mark}"
 
 
 def options() -> str:

@@ -15,10 +15,11 @@ from fencepost.store.history.old_records import BATCH_SIZE_BY_KIND
 from fencepost.store.sending.fanout import correct_future_times
 from fencepost.worker.jobs import Job, bulk, health, in_batches, payload_checks, reindex, upkeep
 from fencepost.worker.jobs.batch_size import BatchSize
+from fencepost.worker.jobs.choices import REREAD_SECONDS
 from fencepost.worker.jobs.deferrals import ReviewDeferralsStep, follow_rests
 from fencepost.worker.jobs.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.jobs.retention import DeleteOldDeliveriesStep
-from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 from fencepost.worker.relay.leases import SourceLeasesStep
 from fencepost.worker.sending import heartbeat, routes
 from fencepost.worker.sending.claim import ReplayThrottle
@@ -39,6 +40,7 @@ def list_jobs(
     throttle: ReplayThrottle,
     on_due: Callable[[], None],
     checks: payload_checks.PayloadSchemaCheckStep,
+    choices: StepFunction,
     failing_routes: routes.FailingRoutes,
     idle_check: IdleDetector,
     reaper: heartbeat.ExpiredLeaseReaper,
@@ -65,13 +67,14 @@ def list_jobs(
     buckets = in_batches(db, arrange_ref_buckets, rest=0.2)
     incidents = health.TrackIncidentsStep(db, worker_id=worker_id)
     deferrals = ReviewDeferralsStep(db, on_due=on_due, clock=clock)
+    has_mail = settings.smtp_url or settings.is_mail_sent_elsewhere
     notices = partial(
         health.send_notices,
         db,
         producer,
         incidents=incidents,
         keep=keep,
-        operators=settings.alert_emails if settings.smtp_url else None,
+        operators=settings.alert_emails if has_mail else None,
         conventions=settings.conventions,
     )
     slowdowns = heartbeat.RecordSlowedSubscriptionsStep(
@@ -89,6 +92,7 @@ def list_jobs(
 
     jobs = [
         Job("schema checks", checks, "checks", every=payload_checks.IDLE_POLL_SECONDS),
+        Job("settings", choices, "settings", every=REREAD_SECONDS, in_any_environment=True),
         Job("reaper", reaper, "reaper", every=reaper.interval, idle=300),
         # Jobs with heavy statements share a thread, which leaves CPU for live traffic.
         Job("replays", replays, "background", every=bulk.IDLE_POLL_SECONDS, idle=300),

@@ -24,12 +24,14 @@ from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connection_budget import read_connection_limit
 from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
+from fencepost.store.installation.choices import report_of_worker
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import SystemdNotifier
 from fencepost.worker import metrics, schedule
 from fencepost.worker.budget import divide_budget
-from fencepost.worker.jobs import BackgroundJobSupervisor, Job
+from fencepost.worker.jobs import USUAL_PAUSE, BackgroundJobSupervisor, Job
+from fencepost.worker.jobs.choices import SettingsInForce
 from fencepost.worker.jobs.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.jobs.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.jobs.reindex import RebuildIndexesStep
@@ -85,7 +87,7 @@ class Worker:
     def __init__(
         self, settings: Settings, *, name: str | None = None, transport: Transport | None = None
     ) -> None:
-        self._settings = settings
+        self._in_force = SettingsInForce(settings)
         self.worker_id = f"{name or settings.node_name}-{secrets.token_hex(4)}"
         key_store = DatabaseKeyStore(settings, "worker")
         keyring = settings.keyring(key_store)
@@ -95,6 +97,11 @@ class Worker:
             *keyring.key_check_values("payloads"),
             *endpoint_keyring.key_check_values("endpoints"),
         ]
+        self._assemble(settings, transport)
+
+    def _assemble(self, settings: Settings, transport: Transport | None = None) -> None:
+        self._settings = settings
+        keyring, endpoint_keyring = self._keyrings
         self._lease = timedelta(seconds=settings.lease_seconds)
         self._rng = random.SystemRandom()
         self._connections: list[ReconnectingDbConnection] = []
@@ -254,12 +261,18 @@ class Worker:
             throttle=throttle,
             on_due=self._wake_claim_loop,
             checks=self._payload_checks,
+            choices=self._reread_choices,
             failing_routes=self._failing_routes,
             idle_check=self._idle_detector,
             reaper=reaper,
             rebuilds=self._rebuilds,
             sources=self._sources,
         )
+
+    def _reread_choices(self) -> float:
+        with self._upkeep_db.borrow() as conn:
+            self._in_force.refresh(conn, may_store=not self._jobs.wrong_environment)
+        return USUAL_PAUSE
 
     def _make_job_loops(self, jobs: list[Job]) -> dict[str, StepLoopThread]:
         loops = {}
@@ -374,19 +387,35 @@ class Worker:
         Raises:
             SchemaError: the database schema does not match this version. If a migration causes that
                 while the worker runs, it drains first.
+            SettingsError: likewise, if the worker cannot follow the installation's choices.
         """
+        while (status := self._run_until_settings_change(stop)) is None:
+            log.info("worker.reloaded worker=%s", self.worker_id)
+            self._watchdog_loop.stop()
+            self._assemble(self._in_force.current)
+        return status
+
+    def _run_until_settings_change(self, stop: threading.Event) -> int | None:
+        """Return the exit status, or None if the installation has chosen other settings."""
         at_exit = ExitStack()
         try:
             if not self._wait_for_db_and_check_schema(stop):
                 return 0
+            if self._in_force.error:
+                raise self._in_force.error
+            if self._in_force.current != self._settings:
+                return None
             self._start_threads_and_metrics(at_exit)
             # Wake every second, because Python runs signal handlers only in this thread. After
             # SIGCONT the kernel may deliver a pending SIGTERM to another thread, which would not
             # end the wait.
             while not stop.wait(1):
-                if error := self._heartbeat.schema_error:
+                if error := self._heartbeat.schema_error or self._in_force.error:
                     self._drain_for_shutdown()
                     raise error
+                if self._in_force.current != self._settings:
+                    status = self._drain()
+                    return status if stop.is_set() else None
             return self._drain_for_shutdown()
         finally:
             self._transport.close(wait=0)
@@ -443,6 +472,7 @@ class Worker:
                             conn, self._settings.environment
                         )
                         self._jobs.pause_if_wrong_environment(names)
+                    self._in_force.refresh(conn, may_store=not self._jobs.wrong_environment)
             except DatabaseUnavailableError as error:
                 previous_reason = reason
                 reason = str(error)
@@ -466,8 +496,11 @@ class Worker:
         self._rebuilds.has_connection = bool(budget["rebuild"])
 
     def _drain_for_shutdown(self) -> int:
-        """Stop claiming, release unsent deliveries and wait for open requests."""
         self._service.notify("STOPPING=1", "STATUS=Finishing requests in flight")
+        return self._drain()
+
+    def _drain(self) -> int:
+        """Stop claiming, release unsent deliveries and wait for open requests."""
         log.info(
             "worker.draining worker=%s in_flight=%d", self.worker_id, self.in_flight.slots_used
         )
@@ -558,7 +591,7 @@ class Worker:
             trouble=self._describe_trouble(),
             clock=time.time(),
             key_checks=self._key_checks,
-            conventions=self._settings.conventions.non_default_send_settings,
+            settings=report_of_worker(self._settings),
             environment=self._settings.environment,
             failing_jobs=dict(self._jobs.failing),
             sends_mail=bool(self._settings.smtp_url),

@@ -193,8 +193,6 @@ class PublishFastPath:
     def __init__(self, worker: ThreadWorker, *, waiting_places: int) -> None:
         self._worker: Final = worker
         self._app: Final[Flask] = worker.wsgi
-        conventions = self._app.extensions["fencepost"].settings.conventions
-        self._delivery_header: Final[str] = conventions.header_names.delivery.lower()
         self._accepted_callers: Final[dict[bytes, _CachedAuthorizedCaller]] = {}
         # Requests that the Flask view is handling. If it accepts one, later requests with the same
         # CALLER_CACHE_KEY_HEADERS, such as the API token, may use the fast path.
@@ -302,7 +300,8 @@ class PublishFastPath:
             return False
         # Leave a request with the delivery id header to the Flask view, which refuses this
         # installation's own webhooks: publishing them would loop.
-        if self._delivery_header in head.headers:
+        conventions = self._app.extensions["fencepost"].settings.conventions
+        if conventions.header_names.delivery.lower() in head.headers:
             return False
         accepted = self._accepted_callers.get(head.precedent_key)
         if accepted is None or now > accepted.until:

@@ -14,7 +14,6 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.operations.status import read_status
-from fencepost.store.sending.workers import find_settings_mismatches
 
 blueprint = Blueprint("workers", __name__)
 
@@ -38,7 +37,6 @@ def refresh_tables() -> Response:
 def _read_workers_page_context() -> Mapping[str, Any]:
     status = read_status(ctx, "workers")
     return {
-        "unlike": find_settings_mismatches(ctx.conn, conventions=ctx.settings.conventions),
         "rows": status.workers,
         "fenced": ops.workers.list_newest_fenced_writes(ctx),
         "is_any_running": bool(status.running_workers),

@@ -25,7 +25,6 @@ from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, Co
 from fencepost.operations.configuration.running import apply_file
 from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.operations.sources import inspect_sources
-from fencepost.operations.workers import require_workers_header_prefix
 from fencepost.subscriptions.spec import parse_subscription_tenant
 from fencepost.text import escape_to_one_line
 
@@ -87,7 +86,6 @@ def apply_command(
     with click.open_file(path, "rb") as stream:
         data = stream.read(MAX_CONFIG_FILE_BYTES + 1)
     with open_session(require=("endpoint_keys",)) as db:
-        require_workers_header_prefix(db)
         name = "stdin" if path == "-" else path
         file = ConfigFile(
             data, name, Path(path).parent, partial(unseal_transferred_secret, db.endpoint_keyring)

@@ -45,8 +45,8 @@ without_roles_option = click.option(
 def migrate_command(*, split_fleet: bool, despite_missing_keys: bool, **flags: bool) -> None:
     """Create or upgrade the database schema.
 
-    Creates missing roles, tables and functions, restores their owners and grants, and stores
-    FENCEPOST_REQUIRE_SEALED and FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun.
+    Creates missing roles, tables and functions, restores their owners and grants, and stores the
+    settings that the installation remembers. One that is not given keeps its value. Safe to rerun.
 
     An upgrade's last step shuts out the workers and dashboards of earlier releases, so restart them
     afterwards. Your application goes on publishing. Going back takes a backup.

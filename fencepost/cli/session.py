@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from psycopg import Connection
+from psycopg import Connection, errors
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
@@ -20,6 +20,7 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import DatabaseRole, translate_database_errors
+from fencepost.store.installation.choices import read_choices
 
 
 class Session(OperationContext):
@@ -83,7 +84,25 @@ def open_session(
         translate_database_errors(),
         open_cli_connection(resolved, role) as conn,
     ):
-        yield Session(conn, resolved, role)
+        yield Session(conn, _follow_installation(conn, resolved, role), role)
+
+
+def load_settings_in_force() -> Settings:
+    """Return the settings of a command that also works where there is no installation."""
+    settings = Settings.load(program="command")
+    if settings.is_embedded and not has_embedded_database(settings.home):
+        return settings
+    with open_session() as db:
+        return db.settings
+
+
+def _follow_installation(conn: Connection[Any], settings: Settings, role: DatabaseRole) -> Settings:
+    if role == "producer":  # it may read no table, and the publishing functions enforce the limits
+        return settings
+    try:
+        return settings.following(read_choices(conn))
+    except errors.UndefinedTable:  # the command itself says what is missing
+        return settings
 
 
 def require_embedded_db_exists(settings: Settings) -> None:

@@ -111,7 +111,6 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     """
     fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
-        ops.workers.require_workers_header_prefix(db)
         try:
             added, secret = ops.subscriptions.create_subscription(
                 db,
@@ -609,7 +608,6 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
     """
     with open_session(require=("keys",)) as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        ops.workers.require_workers_header_prefix(db)
         event_id = ops.subscriptions.send_test_event(db, sub.id, event_type)
     if as_json:
         print_json({"id": str(event_id), "duplicate": False})

@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final
 import click
 
 from fencepost.cli.root import GroupWithExamples
+from fencepost.cli.session import load_settings_in_force
 from fencepost.cli.subscription_fields import (
     fields_from_options,
     read_file_named_by_option,
@@ -26,7 +27,6 @@ from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, NO
 from fencepost.operations.switching import table
 from fencepost.operations.switching.draft import ConfigFileDraft
 from fencepost.operations.switching.svix import SvixImportOptions, import_from_svix
-from fencepost.settings import Settings
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.conventions import check_signature_and_templates
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
@@ -109,7 +109,7 @@ def svix(
 ) -> None:
     """Read the event types, applications and endpoints of a running Svix."""
     _check_output_path(output, force=force)
-    draft = ConfigFileDraft(Settings.load(program="command"), disabled_as_off=disabled_as_off)
+    draft = ConfigFileDraft(load_settings_in_force(), disabled_as_off=disabled_as_off)
 
     def print_endpoint_count(count: int) -> None:
         if count % _ENDPOINTS_PER_PROGRESS_LINE == 0:
@@ -186,7 +186,7 @@ def csv(
     another. A secret given as an option is for the rows that have none.
     """
     _check_output_path(output, force=force)
-    settings = Settings.load(program="command")
+    settings = load_settings_in_force()
     option_fields = fields_from_options(options)
     signature_fields = {
         name: OPTIONS_BY_NAME[name].validate_or_default_if_none(option_fields[name])

@@ -1,4 +1,4 @@
-"""Creating or upgrading the schema, and storing the settings that the database enforces."""
+"""Creating or upgrading the schema, and storing the settings that the installation remembers."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +10,7 @@ from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.connections import read_single_login
 from fencepost.store.installation import checks, environment, objects
-from fencepost.store.publishing import publish
+from fencepost.store.installation.choices import store_choices
 from fencepost.store.schema import migrate
 
 type _Say = Callable[[str], object]
@@ -23,7 +23,7 @@ def migrate_and_store_settings(
     without_roles: bool = False,
     say: _Say = lambda _line: None,
 ) -> str:
-    """Migrate, store the publishing limits and the environment, and return the schema revision."""
+    """Migrate, store the given settings and the environment, and return the schema revision."""
     if settings.database_url is None:
         raise ValueError("migrating needs a database URL")
     revision = migrate(
@@ -37,11 +37,10 @@ def migrate_and_store_settings(
         installed = objects.list_installed_objects(conn, settings.schema, revision)
         if fault := objects.describe_row_security(conn, installed):
             raise SchemaError("; ".join(fault))
-        publish.save_publish_settings(
-            conn,
-            require_sealed=settings.require_sealed,
-            max_payload_bytes=settings.max_payload_bytes,
-        )
+        verdict = environment.judge_name(conn, settings.environment)
+        if verdict and verdict.is_accepted:
+            for change in store_choices(conn, settings, "migrate"):
+                say(f"Note: {change}.")
         if login := read_single_login(conn, settings.schema):
             say(f"Note: this login cannot have Fencepost's roles, so all programs run as {login}.")
         if shared := checks.describe_shared_schema(conn):

@@ -23,7 +23,7 @@ from fencepost.local import readiness, units
 from fencepost.operations import environments, release
 from fencepost.operations.connections import open_cli_connection
 from fencepost.operations.migrations import migrate_and_store_settings
-from fencepost.settings import SETTING_DEFINITIONS, Settings, host
+from fencepost.settings import Settings, host
 from fencepost.settings.database_url import parse_database_url
 from fencepost.settings.secrets import read_or_create_secret
 from fencepost.settings.table import read_config_file
@@ -35,7 +35,6 @@ from fencepost.store.schema import head_revision, revision_from_pg_catalog
 KEY_FILES: Final = ("keys", "endpoint-keys")
 _SECRETS_TO_MAKE: Final = (*KEY_FILES, "secret-key")
 _REQUIRED_SETTINGS: Final = ("keys", "endpoint_keys", "secret_key")
-_SHARED_RULES: Final = ("require_sealed", "max_payload_bytes", "retention_days")
 _CREDENTIALS: Final = (
     *_SECRETS_TO_MAKE,
     *("database-url", "oidc-secret", "outgoing-proxy", "replica-url"),
@@ -88,14 +87,9 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
             raise ConflictError(_explain_missing_keys(schema, lacking))
         is_joining = is_installed and not (host.has_file("database-url") and _has_configuration())
         wanted = _choose_settings(choices, configured, schema, is_installed=is_installed)
-        stored = store.read_stored_settings(conn, schema) if is_installed else {}
-        if is_joining:
-            defaults = {(each.name, each.default) for each in SETTING_DEFINITIONS}
-            wanted |= dict(sorted(stored.items() - defaults))
         new = {name: text for name, text in wanted.items() if text and name not in configured}
         settings = _check_settings(new, choices.owner_url, say)
         environments.require_name(settings)
-        _warn_of_changed_rules(stored, settings, say)
         if is_joining and not host.path_of(_NOT_STARTED_YET).exists():
             say(_advise_on_joining())
         if is_installed and (revision_from_pg_catalog(conn) or "") < head_revision():
@@ -212,23 +206,14 @@ def _list_named_files(variables: dict[str, str], settings: Settings) -> set[Path
     return {conf, *files} - set(map(host.path_of, _CREDENTIALS))
 
 
-def _warn_of_changed_rules(
-    stored: dict[str, str], settings: Settings, say: Callable[[str], object]
-) -> None:
-    for rule in _SHARED_RULES:
-        name, new = _setting_of(rule), str(int(getattr(settings, rule)))
-        if (old := stored.get(name, new)) != new:
-            say(f"Warning: this changes {name} from {old} to {new}, for all machines.")
-
-
 def _setting_of(file: str) -> str:
     return f"FENCEPOST_{file.upper().replace('-', '_')}"
 
 
 def _advise_on_joining() -> str:
     return (
-        "Note: this database has Fencepost already, and the settings that it stores are kept. It"
-        f" stores few. If another machine serves it, copy from {host.path_of()} there:"
+        "Note: this database has Fencepost already, and the settings that it remembers hold here"
+        f" too. For the others, copy from {host.path_of()} on a machine that serves it:"
         " fencepost.conf, environment, secret-key, and any file that those name. With another"
         " secret-key, a login on one machine's dashboard fails on the other's."
     )

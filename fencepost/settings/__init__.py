@@ -17,7 +17,7 @@ from fencepost.encryption.keyring import Keyring, ParsedKeySetting
 from fencepost.encryption.kms import WrappedKeyStore
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.models import DEFAULT_RETENTION
-from fencepost.settings import database_files
+from fencepost.settings import choices, database_files
 from fencepost.settings import values as read
 from fencepost.settings.database_url import database_hosts_and_ports, parse_database_url
 from fencepost.settings.platform import read_platform_values
@@ -28,6 +28,7 @@ from fencepost.settings.secrets import (
 )
 from fencepost.settings.table import (
     ENV_PREFIX,
+    SettingDefinition,
     declare_setting,
     gather_setting_texts,
     settings_of,
@@ -539,6 +540,10 @@ class Settings:
     )
     is_embedded: bool = False
     """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
+    own_choices: choices.Choices = field(default_factory=dict, compare=False)
+    """The remembered settings that this program was given, without any secret."""
+    is_mail_sent_elsewhere: bool = False
+    """True if this program lacks the mail server that the installation has."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Possible mistakes, such as unknown variables, for ``fencepost doctor`` to report."""
     conventions: InstallationConventions = field(init=False, compare=False, repr=False)
@@ -573,10 +578,13 @@ class Settings:
         texts = gathered.texts
         errors = gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
+        values["own_choices"] = {
+            entry.field_name: choices.as_choice(entry.field_name, texts[entry.name])
+            for entry in SETTING_DEFINITIONS
+            if entry.name in texts and entry.field_name in choices.REMEMBERED
+        }
         for entry in SETTING_DEFINITIONS:
-            values[entry.field_name] = entry.parse_or_collect_error(
-                texts.get(entry.name, entry.default), errors
-            )
+            values[entry.field_name] = _parse(entry, texts.get(entry.name), errors)
         values["is_embedded"] = ENV_PREFIX + "DATABASE_URL" not in texts
         if values["platform"] and values["bind"]:
             values |= read_platform_values(environ, texts, values["bind"], errors)
@@ -597,6 +605,33 @@ class Settings:
             raise SettingsError("\n".join(errors))
         _fill_derived_defaults(values)
         return cls(**values)
+
+    def following(self, stored: choices.Choices) -> Settings:
+        """Return these settings, with the installation's choices for those that were not given.
+
+        Raises SettingsError if a stored choice is invalid, or conflicts with a given setting.
+        """
+        inherited = {
+            name: text
+            for name, text in choices.combine(stored, self.own_choices).items()
+            if name not in self.own_choices
+        }
+        errors: list[str] = []
+        values = {
+            name: _parse(_DEFINITIONS_BY_FIELD[name], text, errors)
+            for name, text in inherited.items()
+            if name not in choices.WITHOUT_VALUE
+        }
+        if values and not errors:
+            own = {name: getattr(self, name) for name in _DEFINITIONS_BY_FIELD}
+            errors += _webhook_header_errors(own | values)
+        if errors:
+            raise SettingsError(
+                f"{'; '.join(errors)}. The database remembers settings that this program lacks, and"
+                " `fencepost doctor` lists them. Give them another value, or the value default"
+            )
+        has_mail_server = inherited.get("smtp_url") == choices.IS_SET
+        return replace(self, is_mail_sent_elsewhere=has_mail_server, **values)
 
     @property
     def is_server(self) -> bool:
@@ -666,6 +701,22 @@ class Settings:
 
 
 SETTING_DEFINITIONS: Final = settings_of(Settings)
+_DEFINITIONS_BY_FIELD: Final = {entry.field_name: entry for entry in SETTING_DEFINITIONS}
+
+
+def is_same_choice(name: str, text: str, other: str) -> bool:
+    """Return whether two choices of a setting mean the same, as ``1`` and ``true`` do."""
+    if name in choices.WITHOUT_VALUE:
+        return text == other
+    entry = _DEFINITIONS_BY_FIELD[name]
+    return bool(_parse(entry, text, []) == _parse(entry, other, []))
+
+
+def _parse(entry: SettingDefinition, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
+    is_remembered = entry.field_name in choices.REMEMBERED
+    if text is None or (is_remembered and text.lower() == choices.DEFAULT_WORD):
+        text = entry.default
+    return entry.parse_or_collect_error(text, errors)
 
 
 def _logo_file_errors(logo: str | None) -> list[str]:

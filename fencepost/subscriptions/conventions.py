@@ -48,17 +48,6 @@ class InstallationConventions:
     retry_statuses: tuple[int, ...] = ()
 
     @property
-    def non_default_send_settings(self) -> dict[str, object]:
-        """The settings that affect what a worker sends and that differ from the defaults."""
-        names = ("header_prefix", "event_type_header", "user_agent")
-        values = {name: getattr(self, name) for name in names}
-        return {
-            name: value
-            for name, value in values.items()
-            if value != getattr(DEFAULT_CONVENTIONS, name)
-        }
-
-    @property
     def has_custom_header_prefix(self) -> bool:
         """Whether a custom header prefix is set, which hides the name Fencepost from customers."""
         return self.header_prefix != DEFAULT_HEADER_PREFIX

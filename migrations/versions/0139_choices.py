@@ -1,8 +1,14 @@
-"""Reserved."""
+"""The installation remembers its settings, beginning with those that its workers have left.
+
+Locks: none that blocks anybody.
+"""
+
+from fencepost.store.schema import execute_sql
 
 revision = "0139"
 down_revision = "0138"
 
 
 def upgrade() -> None:
-    """Nothing yet."""
+    """Programs of 0.8.0 keep running."""
+    execute_sql("0139_choices.sql")

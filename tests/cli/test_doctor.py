@@ -163,7 +163,7 @@ def test_world_readable_secret_file_is_a_problem(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("healthy")
 def test_publish_settings_that_differ_from_the_database_are_reported(fencepost: Commands) -> None:
     (found,) = findings(fencepost, allow_networks=None, require_sealed=1)
-    assert "FENCEPOST_REQUIRE_SEALED = 0, the settings here 1" in found
+    assert "FENCEPOST_REQUIRE_SEALED=1, but the installation has default" in found
     fencepost.run("migrate", require_sealed=1)
     assert findings(fencepost, allow_networks=None, require_sealed=1) == []
 

@@ -331,21 +331,17 @@ def test_a_second_machine_keeps_what_the_database_stores(host, db_url, records, 
         "UPDATE webhook_publish_settings SET require_sealed = true, max_payload_bytes = 999999"
     )
     report_worker(records.conn, Keyring.parse(keys["keys"]))
-    records.conn.execute(
-        """UPDATE webhook_workers SET conventions = '{"header_prefix": "Acme-"}'"""
+    chosen = {"header_prefix": "Acme-", "retention_days": "365"}
+    records.conn.cursor().executemany(
+        "INSERT INTO webhook_settings VALUES (%s, %s)", chosen.items()
     )
-    records.conn.execute("UPDATE webhook_retention SET keep = '365 days'")
     host.write(**keys)
     done = host.setup(db_url, "--environment", "production")
-    assert "FENCEPOST_RETENTION_DAYS=365" in host.read("fencepost.conf")
-    assert "this changes" not in done.stderr
     assert records.conn.execute(rules).fetchone() == (True, 999_999)
-    assert "FENCEPOST_HEADER_PREFIX=Acme-" in host.read("fencepost.conf")
+    shown = host.run("doctor").stdout
+    assert "FENCEPOST_RETENTION_DAYS is 365" in shown
+    assert "FENCEPOST_HEADER_PREFIX is Acme-" in shown
     assert "fencepost.conf, environment, secret-key" in done.stderr
-
-    records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = 5000")
-    warning = "this changes FENCEPOST_MAX_PAYLOAD_BYTES from 5000 to 999999"
-    assert warning in host.run("setup", "--dry-run").stderr
 
 
 def test_it_starts_nothing_that_was_disabled(host, empty_url):

@@ -66,6 +66,7 @@ WORKER = {
         "webhook_rollups",
         "webhook_routes",
         "webhook_schema_findings",
+        "webhook_settings",
         "webhook_slowdowns",
         "webhook_unchecked_events",
         "webhook_workers",

@@ -9,6 +9,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
+from fencepost.store.installation.choices import read_choices
 from fencepost.store.publishing import publish
 from fencepost.store.schema import migrate
 from support.postgres import unusual_strings
@@ -249,7 +250,7 @@ def test_sealed_publish_returns_the_first_id_and_mac_for_a_repeated_key(
 def test_require_sealed_rejects_plaintext_publishing(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
     publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=2)
-    assert publish.read_publish_settings(conn) == (True, 2)
+    assert read_choices(conn) == {"require_sealed": "1", "max_payload_bytes": "2"}
     conn.execute("SET ROLE fencepost_producer")
     error = refusal(conn, ACCEPTED)
     assert error.sqlstate == "42501"

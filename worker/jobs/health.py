@@ -122,7 +122,7 @@ def send_notices(
     """Notify customers of their endpoints' trouble, and also operators of expiring certificates.
 
     Incidents are updated first, so that no notice reports trouble that has already ended.
-    ``operators`` are the addresses that get alerts, or None if this worker has no mail server.
+    ``operators`` are the addresses that get alerts, or None if no worker has a mail server.
     """
     if not producer.keyring.can_seal:
         return USUAL_PAUSE

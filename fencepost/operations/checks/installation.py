@@ -16,9 +16,9 @@ from fencepost.operations.checks.settings import (
     check_an_admin_has_password,
     check_environment_name,
     check_openid_provider,
-    check_publish_limits_match,
     check_risky_settings,
     check_secret_file_modes,
+    check_settings_in_force,
 )
 from fencepost.operations.checks.sources import check_sources
 from fencepost.operations.connections import open_cli_connection
@@ -26,7 +26,9 @@ from fencepost.settings import Settings, host
 from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import environment
+from fencepost.store.installation.choices import read_choices
 from fencepost.store.installation.setup import list_installations
+from fencepost.store.publishing.publish import require_publish_settings
 from fencepost.store.schema import check_schema_compatible, describe_failed_restore
 
 
@@ -74,7 +76,7 @@ def _check_database(conn: Connection[Any], settings: Settings) -> Iterator[Docto
         return
     check_schema_compatible(conn)
     yield from schema.check_revision_and_triggers(conn)
-    yield from check_publish_limits_match(conn, settings)
+    require_publish_settings(conn)
     environments = environment.read_accepted_environments(conn, settings.environment)
     yield from check_environment_name(environments)
     if environments is None or (environments.mismatch_message and not environments.is_sending):
@@ -83,13 +85,14 @@ def _check_database(conn: Connection[Any], settings: Settings) -> Iterator[Docto
         return
     yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
     status = DatabaseStatus(conn)
+    yield from check_settings_in_force(status, settings)
+    settings = settings.following(read_choices(conn))
     yield from workers.check_workers_and_queue(status)
     yield from workers.check_connection_budgets(status, settings)
     yield from sending.check_holds(status)
     yield from workers.check_background_jobs(status)
     yield from workers.check_retention(conn, settings.retention_days)
     yield from check_sources(status, settings)
-    yield from workers.check_worker_headers_match(conn, settings)
     yield from sending.check_rows_database_refused(conn)
     yield from sending.check_outbound_connectivity(status)
     yield from sending.check_retry_statuses(conn, settings)

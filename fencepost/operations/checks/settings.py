@@ -1,7 +1,7 @@
 """Checks of the settings, the files with secrets, and single sign-on."""
 
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -9,11 +9,13 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from fencepost.models import DEFAULT_RETENTION
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
-from fencepost.settings import Settings
+from fencepost.settings import Settings, choices, is_same_choice
 from fencepost.store.access import identities
+from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import environment
-from fencepost.store.publishing import publish
+from fencepost.store.installation.choices import read_choices
 from fencepost.text import quote_for_shell
 
 KEY_SETTING_NAMES: Final = ("keys", "endpoint_keys", "secret_key")
@@ -72,19 +74,30 @@ def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
         yield ok("keys", f"only the owner can read the secrets in {home}")
 
 
-def check_publish_limits_match(
-    conn: Connection[Any], settings: Settings
-) -> Iterator[DoctorFinding]:
-    """Compare the publishing limits stored in the database with the local settings."""
-    stored = publish.read_publish_settings(conn)
-    for name, value in stored._asdict().items():
-        if getattr(settings, name) != value:
-            yield warning(
-                "publishing",
-                f"the database holds FENCEPOST_{name.upper()} = {value:d}, the settings here"
-                f" {getattr(settings, name):d}; producers use the database's value",
-                "run: fencepost migrate, with the intended settings",
-            )
+def check_settings_in_force(status: DatabaseStatus, settings: Settings) -> Iterator[DoctorFinding]:
+    """Show the installation's choices, and name whoever was given another value."""
+    stored = {"retention_days": str(DEFAULT_RETENTION.days)} | read_choices(status.conn)
+    in_force = {name: text for name, text in stored.items() if text != choices.DEFAULT_WORD}
+    reports = [worker.settings for worker in status.running_workers]
+    for name in choices.LIMITS_OF_ONE_WORKER:
+        if limits := [str(report[name]) for report in reports if name in report]:
+            in_force[name] = min(limits, key=int)
+    for name, text in sorted(in_force.items()):
+        yield ok("settings", f"FENCEPOST_{name.upper()} is {text}")
+    for worker in status.running_workers:
+        for difference in _describe_differences(stored, worker.settings):
+            fix = "give it the same value or none, and restart it"
+            yield problem("workers", f"{worker.worker_id} has {difference}", fix)
+    for difference in _describe_differences(stored, settings.own_choices):
+        fix = "to choose this value, run fencepost migrate and restart the services"
+        yield warning("settings", f"this command has {difference}", fix)
+
+
+def _describe_differences(stored: choices.Choices, given: Mapping[str, object]) -> Iterator[str]:
+    for name in sorted(given.keys() & choices.REMEMBERED):
+        chosen = stored.get(name, choices.DEFAULT_WORD)
+        if not is_same_choice(name, str(given[name]), chosen):
+            yield f"FENCEPOST_{name.upper()}={given[name]}, but the installation has {chosen}"
 
 
 def check_environment_name(

@@ -14,7 +14,6 @@ from fencepost.settings import Settings, host
 from fencepost.store import connection_budget
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history import retention
-from fencepost.store.sending.workers import find_settings_mismatches
 from fencepost.text import format_count_with_noun, format_duration
 
 
@@ -95,16 +94,4 @@ def check_retention(conn: Connection[Any], days: int) -> Iterator[DoctorFinding]
             f"the deletion of old events is {format_duration(1000 * lag.total_seconds())} behind",
             "running workers catch up by themselves; if it grows, see retention.shrunk in their"
             " logs, and the database's load",
-        )
-
-
-def check_worker_headers_match(
-    conn: Connection[Any], settings: Settings
-) -> Iterator[DoctorFinding]:
-    """Check that all workers use the same header names and conventions as this command."""
-    for worker, names in find_settings_mismatches(conn, settings.conventions).items():
-        yield problem(
-            "workers",
-            f"{worker} differs from this command in {', '.join(names)}",
-            "give workers, dashboards and commands the same settings, and restart them",
         )

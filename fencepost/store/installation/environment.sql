@@ -47,6 +47,8 @@ DELETE FROM webhook_signing_secrets;
 UPDATE webhook_tenants SET contacts = DEFAULT, portal_contacts = DEFAULT WHERE contacts <> '{}' OR portal_contacts <> '{}';
 DELETE FROM webhook_sources;
 DELETE FROM webhook_mail;
+DELETE FROM webhook_settings
+ WHERE name IN ('outgoing_proxy', 'outgoing_proxy_bypass', 'smtp_url', 'alert_emails', 'dashboard_url', 'portal_page');
 DELETE FROM webhook_alerts WHERE closed_at IS NULL;
 UPDATE webhook_alerts_evaluated SET at = NULL;
 DELETE FROM webhook_workers;

@@ -1,6 +1,5 @@
 """What a database already holds, and the login of the services."""
 
-from contextlib import suppress
 from itertools import count
 from typing import Any, Final, LiteralString
 
@@ -34,20 +33,6 @@ def _may_be_true(conn: Connection[Any], query: LiteralString) -> bool:
         return False
     except errors.InsufficientPrivilege:
         return True
-
-
-def read_stored_settings(conn: Connection[Any], schema: str) -> dict[str, str]:
-    """Return the settings that a migration or the latest worker has stored."""
-    conn.execute(sql.SQL("SET search_path = {}").format(sql.Identifier(schema)))
-    stored: dict[str, object] = {}
-    for query in (_SQL.read_publish_settings, _SQL.read_retention, _SQL.read_latest_conventions):
-        # The schema may be old, or restored without its grants.
-        with suppress(errors.UndefinedTable, errors.UndefinedColumn, errors.InsufficientPrivilege):
-            stored |= fetch_value(conn, query) or {}
-    return {
-        f"FENCEPOST_{name.upper()}": str(int(value) if isinstance(value, bool) else value)
-        for name, value in stored.items()
-    }
 
 
 def read_poolers_suffix(conn: Connection[Any]) -> str:

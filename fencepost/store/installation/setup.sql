@@ -20,17 +20,6 @@ SELECT EXISTS (SELECT FROM webhook_sources)
 -- name: has_workers
 SELECT EXISTS (SELECT FROM webhook_workers w WHERE {may_worker_be_alive})
 
--- name: read_publish_settings
-SELECT (SELECT jsonb_build_object('require_sealed', require_sealed, 'max_payload_bytes', max_payload_bytes)
-          FROM webhook_publish_settings)
-
--- name: read_retention
-SELECT (SELECT jsonb_build_object('retention_days', ceil(extract(epoch FROM keep) / 86400)::int)
-          FROM webhook_retention WHERE keep IS NOT NULL)
-
--- name: read_latest_conventions
-SELECT (SELECT jsonb_strip_nulls(conventions) FROM webhook_workers ORDER BY beat_at DESC LIMIT 1)
-
 -- name: read_login
 SELECT session_user::text
 

@@ -25,19 +25,11 @@ from fencepost.store.queries import (
     load_named_statements,
     to_raw_cursor_args,
 )
-from fencepost.store.rows import fetch_one
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.traces import Trace
 
 _SQL = load_named_statements("publishing/publish.sql")
 _CONNS_WITH_PREPARED_PUBLISH: Final[WeakSet[Connection[Any]]] = WeakSet()
-
-
-class PublishSettings(NamedTuple):
-    """Settings that apply to every producer. ``require_sealed`` rejects plaintext payloads."""
-
-    require_sealed: bool
-    max_payload_bytes: int
 
 
 def save_publish_settings(
@@ -48,11 +40,10 @@ def save_publish_settings(
     conn.execute(_SQL.save_publish_settings, params)
 
 
-def read_publish_settings(conn: Connection[Any]) -> PublishSettings:
-    """Return the stored settings."""
-    if stored := fetch_one(conn, PublishSettings, _SQL.read_publish_settings):
-        return stored
-    raise SchemaError("Rows are missing, as after a schema-only dump; run `fencepost migrate`.")
+def require_publish_settings(conn: Connection[Any]) -> None:
+    """Raise SchemaError if the row of settings is missing."""
+    if not conn.execute(_SQL.require_publish_settings).rowcount:
+        raise SchemaError("Rows are missing, as after a schema-only dump; run `fencepost migrate`.")
 
 
 class HttpPublishRequest(NamedTuple):

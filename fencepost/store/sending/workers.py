@@ -20,7 +20,6 @@ from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 from fencepost.store.schema import head_revision
-from fencepost.subscriptions.conventions import InstallationConventions
 
 _SQL = load_named_statements("sending/workers.sql")
 
@@ -54,7 +53,7 @@ class HeartbeatReport:
         trouble: the reason why the worker cannot claim work, if any.
         clock: the Unix time on the worker's machine.
         key_checks: from ``Keyring.key_check_values``. None means that the worker may have any key.
-        conventions: from ``InstallationConventions.non_default_send_settings``.
+        settings: from ``report_of_worker``.
         failing_jobs: the last error of each background job that keeps failing.
     """
 
@@ -70,7 +69,7 @@ class HeartbeatReport:
     trouble: str | None
     clock: float
     key_checks: Sequence[str] | None = None
-    conventions: Mapping[str, object] = field(default_factory=dict)
+    settings: Mapping[str, str] = field(default_factory=dict)
     environment: str = ""
     failing_jobs: Mapping[str, str] = field(default_factory=dict)
     sends_mail: bool = False
@@ -83,7 +82,7 @@ class RunningWorker(NamedTuple):
     version: str
     clock_skew: float  # the seconds between its clock and the database's
     trouble: str | None
-    conventions: dict[str, object]
+    settings: Mapping[str, object]
     failing_jobs: Mapping[str, str]
 
 
@@ -91,7 +90,7 @@ def record_heartbeat(conn: Connection[Any], report: HeartbeatReport) -> Sequence
     """Record a worker's heartbeat, and return what ``record_environment_if_accepted`` does."""
     params = asdict(report) | {
         "revision": head_revision(),
-        "conventions": Jsonb(report.conventions),
+        "settings": Jsonb(report.settings),
         "failing_jobs": Jsonb(report.failing_jobs),
     }
     return fetch_value(conn, _SQL.record_heartbeat, params)
@@ -105,19 +104,6 @@ def has_work_to_poll_for(conn: Connection[Any]) -> bool:
 def list_running_workers(conn: Connection[Any]) -> Sequence[RunningWorker]:
     """List the workers that are alive, by their ids."""
     return fetch_all(conn, RunningWorker, _SQL.list_running_workers)
-
-
-def find_settings_mismatches(
-    conn: Connection[Any], conventions: InstallationConventions
-) -> dict[str, list[str]]:
-    """Return the running workers whose sending conventions differ, with the settings' names."""
-    ours = conventions.non_default_send_settings
-    mismatches: dict[str, list[str]] = {}
-    for worker in list_running_workers(conn):
-        theirs = worker.conventions
-        if names := [name for name in sorted(ours | theirs) if ours.get(name) != theirs.get(name)]:
-            mismatches[worker.worker_id] = [f"FENCEPOST_{name.upper()}" for name in names]
-    return mismatches
 
 
 class EndpointSlowdownCause(NamedTuple):

@@ -45,7 +45,7 @@ INSERT INTO webhook_workers AS w
 VALUES (%(worker_id)s, %(node)s, %(version)s, %(transport)s, %(concurrency)s,
         %(in_flight)s, %(state)s, %(attempts_per_minute)s, %(p95_ms)s,
         %(trouble)s, CASE WHEN %(trouble)s::text IS NOT NULL THEN fencepost_now() END,
-        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(conventions)s, %(revision)s,
+        %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(settings)s, %(revision)s,
         %(environment)s, %(failing_jobs)s, %(sends_mail)s, fencepost_now(), fencepost_now())
 ON CONFLICT (worker_id) DO UPDATE
    SET in_flight = excluded.in_flight, state = excluded.state, beat_at = excluded.beat_at,
@@ -68,7 +68,8 @@ SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL
     OR EXISTS (SELECT FROM webhook_mail WHERE next_attempt_at <= (SELECT fencepost_now()));
 
 -- name: list_running_workers
-SELECT w.worker_id, w.version, coalesce(abs(w.clock_ahead), 0) AS clock_skew, w.trouble, w.conventions, w.failing_jobs
+SELECT w.worker_id, w.version, coalesce(abs(w.clock_ahead), 0) AS clock_skew, w.trouble,
+       w.conventions AS settings, w.failing_jobs
   FROM webhook_workers w
  WHERE {is_worker_alive}
  ORDER BY w.worker_id;

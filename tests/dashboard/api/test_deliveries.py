@@ -49,6 +49,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
         return execute(self, query, *rest, **options)
 
     monkeypatch.setattr(psycopg.Cursor, "execute", counting)
+    monkeypatch.setattr("fencepost.dashboard.choices.REREAD_SECONDS", float("inf"))
     return lambda: len(sent)
 
 

@@ -13,7 +13,7 @@ from fencepost.receiver import Custom, verify
 from fencepost.store.access.identities import create_token
 from fencepost.store.configuration.subscriptions import get_subscription, pause_subscription
 from fencepost.worker.worker import Worker
-from support.commands import Commands, findings
+from support.commands import Commands
 from support.dashboard import portal_client
 from support.example_pages import portal_page_paths
 from support.receiver import Receiver
@@ -218,20 +218,3 @@ def test_form_encoding_puts_nested_fields_in_brackets():
     value = {"to": {"city": "Ulm"}, "lines": [{"sku": 7}, {"sku": 8}]}
     _, body = encode_request_body(value, "application/x-www-form-urlencoded")
     assert unquote(body) == "lines[0][sku]=7&lines[1][sku]=8&to[city]=Ulm"
-
-
-def test_command_or_worker_with_different_conventions_is_detected(
-    fencepost, viewer, records, environ, settings, db_url
-):
-    running = "SELECT count(*) FROM webhook_workers WHERE state = 'running'"
-    with WorkerThread(Worker(settings(db_url, **ACME))):
-        eventually(lambda: records.value(running))
-        fencepost.run("subscription", "add", "a", URL)
-        assert 'data-testid="unlike"' not in viewer.get("/workers").text
-        for command in (("add", "b", URL), ("test", "a")):
-            refused = Commands(environ, db_url).run("subscription", *command, status=2)
-            assert "has FENCEPOST_HEADER_PREFIX, but this command does not" in refused.stderr
-    with WorkerThread(Worker(settings(db_url, **ACME | {"user_agent": None}))):
-        eventually(lambda: records.value(running))
-        assert "differs from this command in FENCEPOST_USER_AGENT" in "".join(findings(fencepost))
-        assert 'data-testid="unlike"' in viewer.get("/workers").text

@@ -67,7 +67,7 @@ def test_hung_workers_lease_expires_despite_its_heartbeats(
         eventually(
             lambda: db.execute("SELECT FROM webhook_deliveries WHERE worker_id LIKE 'a-%'").rowcount
         )
-        start("b", lease_seconds=1)
+        start("b", lease_seconds=1, deadline_seconds="default", connect_seconds="default")
         eventually(shop.are_settled)
         assert senders(db) == {"b": 1}
     shop.check()
