@@ -205,6 +205,7 @@ def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
             traffic.goes_on("by.sql", "by.library")
             eventually(lambda: len(http.accepted) > 20 and arrivals(receiver, "/ordered"))
 
+            Commands(environ, url).run("migrate", environment=None, status=2)
             migrate_all_but_the_last_step(url)
             goal, newest = len(http.accepted) + 20, traffic.committed["by.sql"][-1]
             eventually(lambda: len(http.accepted) > goal)

@@ -21,6 +21,7 @@ from conftest import MakeSettings
 from fencepost.deliveries.states import Fact, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult, ErrorClass
+from fencepost.store.installation.environment import accept_environment
 from support import simulation as acts
 from support.simulation import FAULTS, LEASE, STATEMENTS, Fault, Simulation
 
@@ -204,3 +205,31 @@ def test_hold_stops_deliveries_that_a_worker_has_just_claimed(
         simulation.check()
         simulation.calm_down()
         assert len(simulation.witness.requests) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stories")
+def test_a_restore_under_running_workers_delays_every_request_until_it_is_confirmed():
+    with Story.begin() as simulation:
+        simulation.publish(2)
+        simulation.send_all_that_is_due(lambda _: AttemptResult(503))
+        sent = len(simulation.witness.requests)
+        simulation.publish(2)
+        simulation.root.execute(
+            "SET check_function_bodies = off; REFRESH MATERIALIZED VIEW webhook_origin"
+        )  # as a dump does
+
+        for is_noticed in (False, True):
+            simulation.wait(LEASE / 4)
+            if is_noticed:
+                simulation.wait(4000)
+                simulation.beat()
+            for worker in simulation.workers:
+                worker.steps["fanout"]()
+                worker.steps["claim"]()
+            assert len(simulation.witness.requests) == sent
+
+        accept_environment(simulation.root, "test", is_only=False)
+        simulation.calm_down()
+        simulation.check()
+        assert simulation.told()["DELIVERED"] == 8
