@@ -67,6 +67,7 @@ class ErrorClass(StrEnum):
     FILTER_FAILED = "filter_failed"
     TRANSFORM_FAILED = "transform_failed"
     TOKEN_UNAVAILABLE = "token_unavailable"  # noqa: S105
+    SCHEMA_MISMATCH = "schema_mismatch"
 
     @property
     def stored_error_class(self) -> ErrorClass:

@@ -397,6 +397,18 @@ _ALL_REASONS: Final = (
         blame=("Us", "The stored payloads are damaged."),
     ),
     _sender_fault(
+        "schema_mismatch",
+        "payloads do not match the schema of their type",
+        "fix their producer and publish them again, or correct the schema and replay",
+        source=WhereDetected.FAILURE,
+        end=EffectOnDelivery.DLQ,
+        stops=False,
+        label="The payload does not match its schema",
+        operator_text="Its payload does not match its type's schema, so it was not sent;"
+        " publish a corrected event, or correct the schema and replay",
+        blame=("Us", "The payloads do not match their schema. Fix the producer or the schema."),
+    ),
+    _sender_fault(
         "lease_expired",
         "workers died or stalled on a last attempt",
         "read the workers' logs, then replay",

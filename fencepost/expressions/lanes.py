@@ -4,12 +4,16 @@ Expressions start in the quick lane, whose process allows each a few millisecond
 that needs more moves to the slow lane, which has its own process, and stays there until it is quick
 again. In each lane, the owner (tenant) that has used the least processor time goes next. Usage is
 measured in processor time, so load on the machine does not affect the order.
+
+Schema checks have limits and processes of their own, and always run from the slow lane.
 """
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final
 
 from fencepost.caches import put_with_eviction
@@ -23,6 +27,7 @@ from fencepost.expressions.sandbox import (
     Sandbox,
     TransformedBody,
 )
+from fencepost.expressions.schemas import SchemaChecks
 
 QUICK_JOB_MAX_SECONDS: Final = 0.005
 """The processor time that a job may take in the quick lane."""
@@ -126,6 +131,7 @@ class EvaluationScheduler:
     def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
         self._lanes = {slow: _FairJobQueue(make_sandbox(is_gentle=slow)) for slow in (False, True)}
         self._costs = CpuCostEstimator()
+        self._schema_checks = SchemaChecks()
         self._changed = threading.Condition()
 
     def close(self) -> None:
@@ -249,16 +255,20 @@ class EvaluationScheduler:
     def _quick_lane_cost_or_zero(self, job: EvaluationJob) -> float:
         """Return a job's estimated cost, or 0 if the job belongs in the slow lane."""
         cost = self._costs.estimate_seconds(job)
-        return cost if cost < QUICK_JOB_MAX_SECONDS else 0
+        return cost if cost < QUICK_JOB_MAX_SECONDS and job.purpose != "schema" else 0
 
     def _run_time_slice(
         self, jobs: Sequence[EvaluationJob], *, is_slow: bool
     ) -> list[tuple[EvaluationResult | None, float]]:
         """Run jobs for one turn, and return results and costs. None means "needs the slow lane"."""
         limits = {} if is_slow else {"limit": QUICK_JOB_MAX_SECONDS, "spare": QUICK_JOB_MAX_SECONDS}
-        responses = self._lanes[is_slow].sandbox.run_within_time_budget(
-            jobs, budget=TIME_SLICE_SECONDS, **limits
-        )
+        expressions = list(takewhile(lambda job: job.purpose != "schema", jobs))
+        if expressions:
+            responses = self._lanes[is_slow].sandbox.run_within_time_budget(
+                expressions, budget=TIME_SLICE_SECONDS, **limits
+            )
+        else:
+            responses = self._run_schema_checks(jobs)
         results: list[tuple[EvaluationResult | None, float]] = []
         with self._changed:
             for job, (result, seconds) in zip(jobs, responses, strict=False):
@@ -274,6 +284,20 @@ class EvaluationScheduler:
                 else:
                     self._costs.record_cost(job, cost)
                     results.append((result, cost))
+        return results
+
+    def _run_schema_checks(
+        self, jobs: Sequence[EvaluationJob]
+    ) -> list[tuple[EvaluationResult, float]]:
+        """Run the schema checks with which the jobs begin, for one turn."""
+        results = []
+        until = time.monotonic() + TIME_SLICE_SECONDS
+        for job in takewhile(lambda job: job.purpose == "schema", jobs):
+            began = time.monotonic()
+            result = self._schema_checks.run(job)
+            results.append((result, time.monotonic() - began))
+            if time.monotonic() >= until:
+                break
         return results
 
 

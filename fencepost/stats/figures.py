@@ -89,6 +89,7 @@ COUNTER_ID_BY_DLQ_REASON: Final = MappingProxyType(
         ErrorClass.FILTER_FAILED: 20,
         ErrorClass.TRANSFORM_FAILED: 21,
         ErrorClass.TOKEN_UNAVAILABLE: 22,
+        ErrorClass.SCHEMA_MISMATCH: 23,
     }
 )
 """Cell numbers of the errors that send a delivery to the DLQ."""

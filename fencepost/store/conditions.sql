@@ -191,6 +191,9 @@ AND (SELECT {is_type_on_hold(d.event_type)}
        FROM webhook_deliveries d
       WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE
 
+-- name: refuses_mismatches(event_type)
+{event_type} IN (SELECT t.name FROM webhook_event_types t WHERE t.validation = 'refuse')
+
 -- name: has_recent_heartbeat
 -- The limit is WORKER_HEARTBEAT_TIMEOUT, in which a worker sends at least three heartbeats.
 w.beat_at > fencepost_now() - interval '30 seconds'

@@ -230,7 +230,7 @@ ALTER TABLE ONLY webhook_schema_findings
 CREATE INDEX webhook_schema_findings_of_type ON webhook_schema_findings USING btree (event_type, event_id);
 ALTER TABLE ONLY webhook_schema_findings
     ADD CONSTRAINT finding_of_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
-GRANT INSERT,MAINTAIN ON TABLE webhook_schema_findings TO fencepost_worker;
+GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_schema_findings TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_schema_findings TO fencepost_dashboard;
 
 -- What a tenant sees of it.

@@ -321,7 +321,7 @@ def test_mismatches_that_a_producer_missed_are_recorded_until_events_expire(
         patch.setitem(sys.modules, "jsonschema_rs", None)
         for tenant in (None, "acme"):
             publish(db, TYPE, BAD, tenant=tenant, producer=producer)
-    assert caplog.text.count("fencepost[schemas]") == 1
+    assert not caplog.text
     db.execute("DROP FUNCTION webhook_refusing_schema")
     publish(db, TYPE, BAD, producer=Producer(keyring))
     fan_out(db, keyring)

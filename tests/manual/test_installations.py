@@ -209,13 +209,16 @@ def test_client_runs_the_python_of_the_api_guide(site, extras):
     assert site.request_of(id_).body == b'{"order":1}'
 
 
-def test_producer_refuses_a_mismatch_only_with_schemas(site, tmp_path):
+def test_a_mismatch_is_refused_by_a_producer_with_schemas_or_else_by_a_worker(site, tmp_path):
     types = {"event_types": [{"name": "strict.one", "schema": {"required": ["id"]}}]}
     (tmp_path / "types.json").write_text(json.dumps(types))
     site.command("event-type", "import", tmp_path / "types.json", "--validation=refuse")
     for extras in ("schemas", "client,schemas", "server"):
         assert site.python(extras, PUBLISH, "strict.one") == "refused"
-    site.request_of(site.python("", PUBLISH, "strict.one"))
+    id_ = site.python("", PUBLISH, "strict.one")
+    dead_letters = ("delivery", "list", "--error=schema_mismatch", "--json")
+    eventually(lambda: id_ in site.command(*dead_letters))
+    assert id_ not in [got.header("webhook-id") for got in site.receiver.requests]
 
 
 def test_server_has_every_module_and_creates_a_test_database(site, fresh_database):

@@ -36,7 +36,7 @@ from fencepost.store.sending.discards import draft_discard
 from fencepost.store.sending.replays import draft_replay
 from fencepost.worker.jobs.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from support.factories import subscribe
+from support.factories import describe, subscribe
 from support.invariants import check
 from support.payloads import invoice
 from support.receiver import Received
@@ -134,6 +134,7 @@ class Simulation:
         self.keys = [Keyring.generate_key_setting(), Keyring.generate_key_setting()]
         self.witness = Witness(self.root, lambda: self.now)
         self.has_had_hold = False
+        self.has_enforced_schema = False
         self._links: list[ReconnectingDbConnection] = []
         self._stalled: SteppedWorker | None = None
         self._drains_next = False
@@ -231,6 +232,11 @@ class Simulation:
             ReviewDeferralsStep(worker.link, on_due=lambda: None, clock=lambda: self._seconds)()
         for name in ("heartbeat", "reaper", "fanout", "background", "claim", "settle"):
             worker.steps[name]()
+        if self.has_enforced_schema:
+            while worker.steps["slow_lane"]() == 0:
+                pass
+            worker.steps["claim"]()
+            worker.steps["settle"]()
 
     def beat(self) -> None:
         """Run the workers' heartbeats, then reclaim expired leases."""
@@ -523,6 +529,19 @@ def add_under_fast_clock(simulation: Simulation, which: int) -> None:
         fanout.correct_future_times(simulation.root)
 
 
+def publish_mismatch(simulation: Simulation, which: int) -> None:
+    """Publish a payload that its schema refuses, which no witness expects, and a valid one."""
+    simulation.wait(0.001)
+    describe(simulation.root, "a.checked", schema={"type": "integer"}, validation="refuse")
+    simulation.has_enforced_schema = True
+    publishing = "SELECT webhook_publish('a.checked', %s)"
+    valid = str(which).encode()
+    simulation.root.execute(publishing, (b'"text"',))
+    ((event_id,),) = simulation.root.execute(publishing, (valid,))
+    simulation.witness.payloads[event_id] = valid
+    simulation.witness.owed |= {(event_id, id_) for id_ in simulation.witness.secrets}
+
+
 def rotate(simulation: Simulation, which: int) -> None:
     id_ = _subscription(simulation, which)
     _, secret = rotate_signing_secret(
@@ -556,7 +575,7 @@ def kill(simulation: Simulation, which: int) -> None:
 ACTS: Final[Sequence[Act]] = (
     *[replay] * 4, *[discard] * 2, *[replay_many] * 3, *[discard_many] * 2, pause, resume, resume,
     remove, rotate, revoke, change_keys, restart, kill, hold, release, release,
-    add_under_fast_clock,
+    add_under_fast_clock, publish_mismatch,
 )  # fmt: skip
 
 

@@ -40,8 +40,8 @@ IDLE_POLL_SECONDS: Final = 60.0
 class PayloadSchemaCheckStep:
     """Records the payloads that do not match their type's JSON Schema.
 
-    It also checks types whose schema is enforced, because not every producer can enforce it. The
-    sandbox process runs only while there are events to check.
+    It also checks types whose schema is enforced, and an event that passes needs no check before
+    it is sent. The sandbox process runs only while there are events to check.
     """
 
     def __init__(

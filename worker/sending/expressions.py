@@ -1,4 +1,4 @@
-"""Filters and transforms claimed deliveries in separate threads, so that no claim waits.
+"""Checks, filters and transforms claimed deliveries in separate threads, so that no claim waits.
 
 Each thread serves one "lane": one queue for quick expressions, and one for slow ones.
 """
@@ -195,7 +195,7 @@ class ExpressionQueue:
     def _queue_transforms_after_filters(
         self, tasks: Sequence[QueuedJob]
     ) -> dict[QueuedJob, _DeliveryAwaitingResult]:
-        """Submit the transformation of each delivery that passed its filter. Return the rest."""
+        """Submit the next job of each delivery that passed its last one. Return the rest."""
         finished = {}
         for task in tasks:
             if (waiting := self._waiting_by_job.get(task)) is None:
@@ -311,7 +311,16 @@ def _outcome_if_expression_blocks(
 ) -> LeaseOutcome | None:
     """Return a settlement if the expression rejected the delivery, failed or was postponed."""
     claimed = waiting.prepared.claimed
+    is_schema_check = task.job.purpose == "schema"
     match task.result:
+        case FilterNotMatched(violation) if is_schema_check:
+            message = f"the payload does not match the schema of {claimed.event_type}: {violation}"
+            return unsendable_settlement(
+                claimed, ErrorClass.SCHEMA_MISMATCH, escape_and_truncate(message)
+            )
+        case EvaluationPostponed(why, delay) if is_schema_check:
+            message = f"its payload could not be checked yet: {why}"
+            return settlement_for_release(claimed, "unsupported", message, delay)
         case FilterNotMatched(condition):
             return filtered_out_settlement(claimed, condition)
         case EvaluationFailed(message):

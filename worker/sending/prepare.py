@@ -1,9 +1,10 @@
 """Prepares claimed deliveries: decrypts them, attaches their expressions, drops unsendable ones."""
 
 import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
@@ -17,6 +18,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import EvaluationJob, InputEvent
+from fencepost.expressions.schemas import is_proven_valid_at_once
 from fencepost.expressions.source import any_expression_reads_refs
 from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.settings import Settings
@@ -29,6 +31,7 @@ from fencepost.store.configuration.secrets import (
     unseal_url,
 )
 from fencepost.store.history.events import StoredRefs, read_stored_refs
+from fencepost.store.publishing.payload_checks import read_schemas_to_enforce
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import ClaimedDelivery, SealedEndpoint, SealedPayload
 from fencepost.store.sending.refused_rows import transient_retry_delay
@@ -61,6 +64,11 @@ MAX_CACHED_ENDPOINTS = 10_000
 MIN_MISSING_KEY_DELAY: Final = timedelta(seconds=30)
 MAX_MISSING_KEY_DELAY: Final = timedelta(minutes=10)
 """Bounds of the delay for a delivery whose key is missing."""
+
+QUICK_SCHEMA_CHECKS_SECONDS: Final = 0.025
+"""The processor time for a batch's schema checks, after which the rest goes to the slow lane."""
+
+_UNUSED_TIME: Final = datetime.fromtimestamp(0, UTC)  # a schema sees only the payload
 
 CANNOT_PREPARE_MESSAGE = "this version cannot prepare it; see its log"
 
@@ -108,7 +116,7 @@ class PreparedDelivery:
     has_waited: bool = False
     failure: AttemptResult | None = None  # set if the attempt fails before any request is sent
     jobs: list[EvaluationJob] = field(default_factory=list, repr=False)
-    """The filter and transformation that ``ExpressionQueue`` has yet to evaluate."""
+    """The schema check, filter and transformation that ``ExpressionQueue`` has yet to evaluate."""
 
 
 def unsendable_settlement(
@@ -180,6 +188,25 @@ def _needs_expression_jobs(delivery: PreparedDelivery) -> bool:
     return _needs_filter_evaluation(delivery) or delivery.endpoint.sealed.keeps_bodies
 
 
+def _add_schema_checks(conn: Connection[Any], deliveries: Sequence[PreparedDelivery]) -> None:
+    """Attach a schema check to each delivery whose payload is not proven to match."""
+    bodies_by_event = {each.claimed.event_id: each.body for each in deliveries}
+    schemas = read_schemas_to_enforce(conn, bodies_by_event)
+    until = time.thread_time() + QUICK_SCHEMA_CHECKS_SECONDS
+    unproven = {
+        id_: schema
+        for id_, schema in schemas.items()
+        if time.thread_time() >= until or not is_proven_valid_at_once(schema, bodies_by_event[id_])
+    }
+    for delivery in deliveries:
+        claimed = delivery.claimed
+        if schema := unproven.get(claimed.event_id):
+            subject = InputEvent(
+                claimed.event_id, claimed.event_type, claimed.tenant, _UNUSED_TIME, delivery.body
+            )
+            delivery.jobs.append(EvaluationJob("schema", schema, subject, claimed.tenant))
+
+
 class DeliveryPreparer:
     """Decrypts payloads and endpoints for batches of claims."""
 
@@ -228,6 +255,13 @@ class DeliveryPreparer:
                 ready.append(prepared)
             else:
                 settlements.append(prepared)
+        if unchecked := [
+            delivery
+            for delivery in ready
+            if payloads[delivery.claimed.event_id].must_match_schema
+            and delivery.claimed.first_attempt_at is None
+        ]:
+            _add_schema_checks(conn, unchecked)
         if any(map(_endpoint_needs_event_details, endpoints.values())):
             ended = self._add_event_details(conn, ready)
             ready = [prepared for prepared in ready if prepared.claimed.lease not in ended]

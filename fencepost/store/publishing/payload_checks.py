@@ -57,6 +57,12 @@ def read_payload_schemas(conn: Connection[Any], event_types: Collection[str]) ->
     )
 
 
+def read_schemas_to_enforce(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, str]:
+    """Return the JSON schemas of those events that must pass a check before they are sent."""
+    params = {"ids": encode_uuid_array(event_ids)}
+    return dict(fetch_all_with_raw_cursor(conn, _SQL.read_schemas_to_enforce, params, tuple_row))
+
+
 def finish_payload_checks(
     conn: Connection[Any], results: Sequence[tuple[UncheckedEvent, str | None]]
 ) -> None:

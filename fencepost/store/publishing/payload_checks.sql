@@ -25,6 +25,21 @@ UPDATE webhook_unchecked_events u SET is_slow = true, due_at = fencepost_now() W
 SELECT t.name, t.schema::text FROM webhook_event_types t
  WHERE t.name = ANY (%(types)s::text[]) AND t.validation <> 'off';
 
+-- name: read_schemas_to_enforce
+-- An event that has passed the background check is never checked again, so a later schema does not stop it.
+-- The relay checks every row. A producer that encrypts may have checked, but only against the schema of that time.
+SELECT i.id, t.schema::text
+  FROM (SELECT unnest(%(ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
+ CROSS JOIN LATERAL (SELECT e.event_type, e.sealed_by, e.created_at FROM webhook_events e WHERE e.id = i.id OFFSET 0) e
+ CROSS JOIN LATERAL (SELECT t.schema, t.validation, t.updated_at FROM webhook_event_types t
+                      WHERE t.name = e.event_type COLLATE "C" OFFSET 0) t
+  LEFT JOIN LATERAL (SELECT f.created_at FROM webhook_schema_findings f WHERE f.event_id = i.id OFFSET 0) f ON true
+ WHERE t.validation = 'refuse'
+   AND (f.created_at IS NOT NULL OR (SELECT true FROM webhook_unchecked_events u WHERE u.event_id = i.id))
+   AND CASE e.sealed_by WHEN 'relay' THEN false
+            WHEN 'producer' THEN t.updated_at <= e.created_at OR t.updated_at > f.created_at
+            ELSE true END;
+
 -- name: finish_payload_checks
 WITH done AS (DELETE FROM webhook_unchecked_events u WHERE u.event_id = ANY (%(ids)s::uuid[]) RETURNING u.event_id)
 INSERT INTO webhook_schema_findings (event_id, event_type, message)

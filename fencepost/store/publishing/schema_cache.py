@@ -102,17 +102,19 @@ class JsonSchemaCache:
         return None if is_used else validator
 
     def _refuse_if_mismatched(self, event: NewEvent, validator: PayloadSchema) -> None:
-        """Raise PayloadMismatchError. What cannot be checked here is left for workers to note."""
+        """Raise PayloadMismatchError. What cannot be checked here is left to the workers."""
         mismatch = None
         try:
             mismatch = json_schemas.find_schema_violation(
                 validator, bytes(event.payload), may_quote_keys=True
             )
         except CheckerUnavailableError as error:
-            log.warning("A payload of %s is not checked: %s", event.event_type, error)
+            log.warning(
+                "A payload of %s is not checked until it is sent: %s", event.event_type, error
+            )
         except (ImportError, InvalidInputError) as error:
-            why = "install fencepost[schemas]" if isinstance(error, ImportError) else error
-            log.warning("Payloads of %s are not refused: %s", event.event_type, why)
+            if isinstance(error, InvalidInputError):
+                log.warning("Payloads of %s are not refused: %s", event.event_type, error)
             key = self.version, event.event_type
             if self.validators.get(key) is validator:
                 self.validators[key] = None

@@ -71,6 +71,7 @@ class OutboxRow:
     is_for_one: bool  # the event is addressed to one subscription
     was_refused: bool
     is_checked: bool  # the event's type has schema validation turned on
+    must_match_schema: bool  # that validation is "refuse"
     may_be_filtered: bool  # a subscription of the event's tenant, or for all tenants, has a filter
 
     @property
@@ -406,6 +407,7 @@ def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> Sea
         tracestate=row.tracestate,
         sealed=row.stored or None,
         size=0 if row.stored is None else row.size,
+        must_match_schema=row.must_match_schema,
     )
     if sealed is not None:
         payload.sealed = b""

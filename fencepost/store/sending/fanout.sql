@@ -64,6 +64,7 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
        r.clear::text, r.sealed, e.is_keyed, e.is_for_one,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.event_type IN (SELECT t.name FROM webhook_event_types t WHERE t.validation <> 'off') AS is_checked,
+       {refuses_mismatches(e.event_type)} AS must_match_schema,
        -- Sorted ranges, so that the filters' index wins even on a table that was never analysed.
        ((SELECT true FROM webhook_subscriptions s
           WHERE coalesce(s.tenant, '') BETWEEN '*' AND '*' AND s.filter IS NOT NULL AND s.removed_at IS NULL

@@ -765,6 +765,7 @@ class SealedPayload:
     Attributes:
         sealed: the ciphertext. None if it was erased or too large to read, empty once decrypted.
         size: the payload's bytes as published, or 0 if it was erased.
+        must_match_schema: its type has the validation ``refuse``.
         opened: the plaintext, which all of the event's deliveries share.
     """
 
@@ -775,6 +776,7 @@ class SealedPayload:
     tracestate: str | None
     sealed: bytes | None = field(repr=False)
     size: int = 0
+    must_match_schema: bool = False
     opened: bytes | None = field(default=None, repr=False)
 
 

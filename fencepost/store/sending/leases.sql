@@ -891,7 +891,8 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
 -- name: read_sealed_payloads
 SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, e.tracestate,
        CASE WHEN e.payload_bytes > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END,
-       CASE WHEN p.sealed IS NULL THEN 0 ELSE e.payload_bytes END
+       CASE WHEN p.sealed IS NULL THEN 0 ELSE e.payload_bytes END,
+       {refuses_mismatches(e.event_type)}
   FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_events e ON e.id = i.id
   LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id OFFSET 0) p ON true;

@@ -40,7 +40,7 @@ REPLIES = (
 
 ALWAYS = {
     *("go on", "work", "fault", "stall", "answer", "act", "act hold", "act release"),
-    *State, *Fact, "dead: subscription_removed", "refused: DELIVERED",
+    *State, *Fact, "dead: subscription_removed", "dead: schema_mismatch", "refused: DELIVERED",
 } - {Fact.RELEASED}  # fmt: skip
 IN_MANY = {
     *(f"fault at {name}: {fault}" for name in STATEMENTS for fault in FAULTS),
@@ -160,6 +160,7 @@ def test_invariants_hold_in_a_scripted_sequence_with_every_common_case() -> None
         (story.act, acts.remove, 0),
         (story.stall, 1, "fanout", 1, acts.release),
         (story.act, acts.add_under_fast_clock, 0),
+        (story.act, acts.publish_mismatch, 0),
         (story.go_on, 1, 1),
     ]
     try:
