@@ -112,7 +112,6 @@ $(BUILDER): constraints.txt scripts/setup.sh
 	@PYTHON='$(PYTHON)' sh scripts/setup.sh $(VENV)
 	@touch $@
 
-demo: export FENCEPOST_HOME ?= .fencepost-demo
 demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and traffic
 	@$(BIN)/fencepost demo
 

@@ -108,6 +108,7 @@ def installed(python: str, receiver: str) -> Iterator[Site]:
             "KEYS": Keyring.generate_key_setting(),
             "ENDPOINT_KEYS": Keyring.generate_key_setting(),
             "SECRET_KEY": os.urandom(32).hex(),
+            "SCHEMA": "public",  # pgbench's statements name no schema
             "ALLOW_HTTP": "1",
             "TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
         }

@@ -692,7 +692,7 @@ def _kept_database(folder: Path) -> Iterator[BenchmarkDatabase]:
     folder.mkdir(exist_ok=True)
     folder.chmod(0o711)  # PostgreSQL may run as another user
     with EmbeddedServer(folder / "home") as server:
-        migrate(server.url())
+        migrate(server.url(), "public")
         environ = benchmark_environ(BenchmarkPlan(), folder, server.url())
         keys = folder / "keys.json"
         if not keys.exists():

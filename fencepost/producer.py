@@ -83,6 +83,13 @@ class Published(NamedTuple):
     duplicate: bool
 
 
+class Installation(NamedTuple):
+    """Where a producer publishes, and the role that it needs there."""
+
+    schema: str
+    role: str = "fencepost_producer"
+
+
 @dataclass(frozen=True, slots=True)
 class SealedEvent:
     """An encrypted event, ready to insert."""
@@ -101,7 +108,8 @@ class Producer:
     """The keys, schema and limits that a process publishes with."""
 
     keyring: Keyring
-    schema: str = "public"
+    schema: str | None = None
+    """By default, that of the installation which the database has. For the outbox, ``public``."""
     node: str = "producer"
     """Recorded in the trail as the event's origin: 1 to 128 printable ASCII characters."""
     max_payload_bytes: int = 262_144
@@ -120,6 +128,10 @@ class Producer:
         default_factory=dict, init=False, repr=False, compare=False
     )
     """For each database, an expiry time and the producer that matches its workers' keys."""
+    installations: dict[object, Installation] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    """Internal: what was last found in each database."""
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
@@ -159,6 +171,10 @@ class Producer:
                     for id_, number, kms_key, key in rows
                 ]
             )
+
+    def installation_in(self, database: object) -> Installation:
+        """Return what was found in a database, or else what the settings say."""
+        return self.installations.get(database) or Installation(self.schema or "public")
 
     def cached_for(self, database: object) -> Producer | None:
         """Return the cached producer for a database, or None if its workers' keys must be read."""

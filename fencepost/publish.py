@@ -20,6 +20,7 @@ from fencepost.events import (
     encode_payload,
 )
 from fencepost.producer import (
+    Installation,
     NewEvent,
     Producer,
     Published,
@@ -30,6 +31,7 @@ from fencepost.producer import (
     raise_if_event_refused,
 )
 from fencepost.relay import rows as outbox_rows
+from fencepost.settings.values import SEVERAL_INSTALLATIONS_MESSAGE
 from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from fencepost.store.queries import load_named_statements
 from fencepost.traces import Trace
@@ -42,8 +44,8 @@ _MAX_EVENTS_PER_STATEMENT: Final = 1000
 _MAX_SHARED_CHECK_NANOSECONDS: Final = 250_000_000  # for all events of a shared commit
 _UNSUPPORTED_DRIVER_ADVICE: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
-    " SELECT webhook_publish_json('invoice.paid', JSON), or for bytes"
-    " SELECT webhook_publish('invoice.paid', BYTES)"
+    " SELECT webhooks.webhook_publish_json('invoice.paid', JSON), or for bytes"
+    " SELECT webhooks.webhook_publish('invoice.paid', BYTES)"
 )
 
 
@@ -153,10 +155,10 @@ async def apublish(
     trace = _given_or_current_trace(traceparent, tracestate)
     if producer.to_outbox:
         return await connections.run_statements_async(_write_to_outbox(event, producer, trace), run)
-    if producer.needs_keys:
-        rows = await run(_SQL.read_payload_keys, {})
-        await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_cache_key(connection)
+    if producer.needs_keys:
+        rows = await connections.run_statements_async(_read_payload_keys(producer, database), run)
+        await asyncio.to_thread(producer.load_keys, rows)
     producer = await connections.run_statements_async(
         _producer_for_database(producer, database), run
     )
@@ -245,9 +247,11 @@ def validate_and_seal_events(
     """
 
     def run(statement: str, parameters: connections.NamedSqlParameters) -> connections.ResultRows:
-        return execute(_qualify_sql_with_schema(statement, producer.schema), parameters)
+        schema = given.installation_in(None).schema
+        return execute(_qualify_sql_with_schema(statement, schema), parameters)
 
-    producer = _load_keys_and_get_producer(producer, run, None)
+    given = producer
+    producer = _load_keys_and_get_producer(given, run, None)
     deadline = producer.clock() + _MAX_SHARED_CHECK_NANOSECONDS
 
     def seal_if_valid(event: NewEvent) -> SealedEvent | None:
@@ -358,12 +362,14 @@ def _make_statement_runner(
     run = connections.join_transaction(
         connection, writes_to=_table_of(producer), advice=_UNSUPPORTED_DRIVER_ADVICE
     )
+    database = None if producer.to_outbox else connections.database_cache_key(connection)
 
     def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters
     ) -> connections.ResultRows:
-        with _translate_database_errors(producer):
-            return run(_qualify_sql_with_schema(statement, producer.schema), parameters)
+        installation = producer.installation_in(database)
+        with _translate_database_errors(producer, installation):
+            return run(_qualify_sql_with_schema(statement, installation.schema), parameters)
 
     return run_translating_errors
 
@@ -374,20 +380,22 @@ async def _make_async_statement_runner(
     run = await connections.join_transaction_async(
         connection, writes_to=_table_of(producer), advice=_UNSUPPORTED_DRIVER_ADVICE
     )
+    database = None if producer.to_outbox else connections.database_cache_key(connection)
 
     async def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters
     ) -> connections.ResultRows:
-        with _translate_database_errors(producer):
-            return await run(_qualify_sql_with_schema(statement, producer.schema), parameters)
+        installation = producer.installation_in(database)
+        with _translate_database_errors(producer, installation):
+            return await run(_qualify_sql_with_schema(statement, installation.schema), parameters)
 
     return run_translating_errors
 
 
 @contextmanager
-def _translate_database_errors(producer: Producer) -> Iterator[None]:
+def _translate_database_errors(producer: Producer, installation: Installation) -> Iterator[None]:
     """Turn database errors, such as a missing schema or privilege, into errors with advice."""
-    schema = producer.schema
+    schema = installation.schema
     try:
         yield
     except Exception as error:
@@ -414,8 +422,8 @@ def _translate_database_errors(producer: Producer) -> Iterator[None]:
             case PostgresErrorFields("3F000" | "42883", context=None):  # no such schema or function
                 raise SchemaError(
                     f"The schema {schema!r} of this database has no Fencepost, or an older one. If"
-                    " it is in another schema, set FENCEPOST_SCHEMA, and if it is in another"
-                    " database, FENCEPOST_OUTBOX. Otherwise run"
+                    " it is in another schema, correct FENCEPOST_SCHEMA, and if it is in another"
+                    " database, set FENCEPOST_OUTBOX. Otherwise run"
                     " `fencepost migrate`, or in tests `fencepost.testing.install(connection)`."
                     " Nothing was published, and the transaction is aborted: roll it back."
                 ) from error
@@ -432,8 +440,25 @@ def _load_keys_and_get_producer(
     producer: Producer, run: connections.StatementRunner, database: object
 ) -> Producer:
     if producer.needs_keys:
-        producer.load_keys(run(_SQL.read_payload_keys, {}))
+        producer.load_keys(connections.run_statements(_read_payload_keys(producer, database), run))
     return connections.run_statements(_producer_for_database(producer, database), run)
+
+
+def _read_payload_keys(
+    producer: Producer, database: object
+) -> StatementGenerator[connections.ResultRows]:
+    if producer.schema is None and producer.cached_for(database) is None:
+        yield from _find_installation(producer, database)
+    return (yield _SQL.read_payload_keys, {})
+
+
+def _find_installation(producer: Producer, database: object) -> StatementGenerator[list[bool]]:
+    """Note the database's installation. Return which of its functions the login may call."""
+    ((schema, *rights),) = yield _SQL.read_installation, {"schema": producer.schema}
+    if schema is None:
+        raise SettingsError(SEVERAL_INSTALLATIONS_MESSAGE)
+    producer.installations[database] = Installation(schema)
+    return rights
 
 
 def _producer_for_database(producer: Producer, database: object) -> StatementGenerator[Producer]:
@@ -454,7 +479,7 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementG
 
     Each is skipped if this login may not read it.
     """
-    (rights,) = yield _SQL.read_function_privileges, {"schema": producer.schema}
+    rights = yield from _find_installation(producer, database)
     can_read_keys, can_read_schemas, can_read_compression = rights
     statement = _SQL.read_keys_and_catalogue.format(
         keys=_SQL.worker_keys_query if can_read_keys else "NULL",

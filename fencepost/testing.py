@@ -6,6 +6,7 @@
 import json
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from types import MappingProxyType
@@ -26,7 +27,7 @@ from fencepost.events import (
     is_application_json,
 )
 from fencepost.producer import Producer, _producer_of_this_process
-from fencepost.publish import _qualify_sql_with_schema
+from fencepost.publish import _find_installation, _qualify_sql_with_schema
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, decrypt_payload_and_refs
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.publishing import testing as store
@@ -90,8 +91,10 @@ def install(
     settings = load_producer_settings()
     if not settings.outbox and find_spec("alembic") is None:
         raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
-    create = store.install_outbox if settings.outbox else store.migrate_test_database
-    create(url, settings.schema)
+    if settings.outbox:
+        store.install_outbox(url, settings.schema or "public")
+    else:
+        store.migrate_test_database(url, settings.schema)
 
 
 def _read_schemas(source: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, PayloadSchema]:
@@ -118,8 +121,11 @@ def reset(connection: connections.AnyConnection) -> None:
         ConflictError: An open transaction has locked some of the rows.
     """
     settings = load_producer_settings()
-    delete_events = store.reset_outbox if settings.outbox else store.delete_all_events_in_test_db
-    delete_events(connections.connection_string(connection), settings.schema)
+    url = connections.connection_string(connection)
+    if settings.outbox:
+        store.reset_outbox(url, settings.schema or "public")
+    else:
+        store.delete_all_events_in_test_db(url, settings.schema)
 
 
 def published(
@@ -165,7 +171,11 @@ def _read_published_events(
         else _SQL.read_published_events
     )
     decrypt = _decrypt_outbox_row if producer.to_outbox else _decrypt_event_row
-    rows = yield _qualify_sql_with_schema(statement, producer.schema), parameters
+    producer = replace(producer)  # what is found here must not stay with the caller's producer
+    if not producer.to_outbox:
+        yield from _find_installation(producer, None)
+    schema = producer.installation_in(None).schema
+    rows = yield _qualify_sql_with_schema(statement, schema), parameters
     try:
         return [event for row in rows if (event := decrypt(row, producer.keyring))]
     except (KeyUnavailableError, RowRefusedError) as error:

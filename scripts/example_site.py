@@ -103,7 +103,7 @@ class ExampleSite:
         self._producer = Producer.of(settings)
         self._random = random.Random()  # noqa: S311 - for examples
         self._repeats: Counter[tuple[datetime, str]] = Counter()
-        migrate(self._url)
+        migrate(self._url, "public")  # where a source has its table by default
         self._conn = stack.enter_context(connect(self._url, role="owner"))
         self._db = stack.enter_context(closing(ReconnectingDbConnection(self._url, name="example")))
         self._app = create_app(settings)

@@ -39,7 +39,8 @@ def running(command: str, **settings: str) -> Iterator[Run]:
         argv = [sys.executable, "-m", "fencepost", command]
         with subprocess.Popen(argv, env=environ, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603
             try:
-                yield Run(cast("IO[str]", process.stdout), environ)
+                own_home = {"FENCEPOST_HOME": f"{folder}/home/demo"} if command == "demo" else {}
+                yield Run(cast("IO[str]", process.stdout), environ | own_home)
             finally:
                 process.terminate()
                 process.communicate()

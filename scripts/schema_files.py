@@ -97,7 +97,7 @@ def _dump_new_database() -> str:
         TemporaryDirectory(prefix="fencepost-") as folder,
         EmbeddedServer(Path(folder, "server"), configuration={"fsync": "off"}) as server,
     ):
-        migrate(server.url())
+        migrate(server.url(), "public")
         pg_dump = str(packaged_bin_dir() / "pg_dump")
         command = [pg_dump, "--schema-only", "--no-owner", server.superuser_url()]
         dump = subprocess.check_output(command, encoding="utf-8")  # noqa: S603

@@ -276,10 +276,10 @@ def databases(server: EmbeddedServer) -> Iterator[Databases]:
 
 @pytest.fixture(scope="session")
 def template(databases: Databases) -> str:
-    """A fully migrated database, to be cloned."""
+    """A fully migrated database, to be cloned. It is in ``public``, so tests name no schema."""
     if "TEST_CLUSTER" not in os.environ:
         databases.create(TEMPLATE, "template0")
-    migrate(databases.url(TEMPLATE), may_lack_roles=WITHOUT_ROLES)
+    migrate(databases.url(TEMPLATE), "public", may_lack_roles=WITHOUT_ROLES)
     return TEMPLATE
 
 
@@ -296,14 +296,17 @@ def fresh_database(
 ) -> Callable[..., AbstractContextManager[str]]:
     """Creates databases like ``db_url``, for tests that need several.
 
-    ``fresh_database("template0")`` has nothing in it.
+    ``fresh_database("template0")`` has nothing in it. Its search path includes the schema that a
+    new installation gets, unless it is ``untouched``, as a user's database is.
     """
     fixed = {name: FixedTemplate(databases, name) for name in (template, "template0")}
 
     @contextmanager
-    def make(template: str = template) -> Iterator[str]:
+    def make(template: str = template, *, untouched: bool = False) -> Iterator[str]:
         clone = fixed[template].clone() if template in fixed else databases.clone(template)
         with clone as name:
+            if template == "template0" and not untouched:
+                databases.search_webhooks(name)
             yield databases.url(name)
 
     return make
@@ -313,6 +316,14 @@ def fresh_database(
 def db_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterator[str]:
     """A database of the test's own, migrated and empty, for tests that commit."""
     with fresh_database() as url:
+        yield url
+
+
+@pytest.fixture
+def new_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterator[str]:
+    """A new installation as a user gets it, whose SQL names its schema. This takes seconds."""
+    with fresh_database("template0", untouched=True) as url:
+        migrate(url)
         yield url
 
 

@@ -207,7 +207,7 @@ class ReconnectingDbConnection:
         self,
         url: str,
         *,
-        schema: str = "public",
+        schema: str | None = None,
         name: str,
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,

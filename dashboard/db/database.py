@@ -75,11 +75,8 @@ def init_app(app: Flask, settings: Settings) -> None:
 
     def confine_to_request_tenant(conn: SQLAlchemyConnection) -> None:
         if has_request_context() and _TENANT_ENVIRON_KEY in request.environ:
-            connections.confine_to_tenant(
-                unwrap_psycopg_connection(conn),
-                request.environ[_TENANT_ENVIRON_KEY],
-                schema=settings.schema,
-            )
+            tenant = request.environ[_TENANT_ENVIRON_KEY]
+            connections.confine_to_tenant(unwrap_psycopg_connection(conn), tenant)
 
     with app.app_context():
         for engine in db.engines.values():

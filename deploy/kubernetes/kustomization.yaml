@@ -12,7 +12,6 @@ labels:
 configMapGenerator:
   - name: fencepost
     literals:
-      - FENCEPOST_SCHEMA=webhooks
       # New subscriptions also retry the answers that a customer's proxy gives during a deploy.
       - FENCEPOST_RETRY_STATUSES=301,302,303,307,308,401,403,404,405
       - FENCEPOST_LOG_FORMAT=json

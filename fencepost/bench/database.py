@@ -171,6 +171,7 @@ def benchmark_environ(plan: BenchmarkPlan, folder: Path, url: str) -> dict[str, 
         "HOME": str(folder / "home"),
         "KEYS": Keyring.generate_key_setting(),
         "NODE_NAME": "bench",
+        "SCHEMA": "public",  # the simulated application's statements name no schema
         "SECRET_KEY": secrets.token_urlsafe(32),
         "TRANSPORT": plan.transport,
     }

@@ -3,6 +3,7 @@
 import os
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import click
@@ -20,6 +21,7 @@ from fencepost.demo.customers import DOWN_ENDPOINT, TENANTS_WITH_PORTAL_LINKS
 from fencepost.demo.environment import child_process_environ, find_free_port
 from fencepost.demo.live import LiveDemo
 from fencepost.demo.receivers import ReceiverServer, run_receivers
+from fencepost.errors import SettingsError
 from fencepost.local.home import prepare_home
 from fencepost.local.ports import LastUsedPortFile
 from fencepost.local.services import RunningServices, keep_services_running
@@ -49,11 +51,11 @@ def demo_command(seconds: float | None) -> None:
     that another takes over. Prints links to two customers' portals, and to an application that
     embeds them.
 
-    Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
+    Ctrl-C stops everything. The demo has an embedded database of its own, which stays in the folder
+    `demo` of FENCEPOST_HOME.
     """
+    home = _enter_own_home()
     print_to_stderr("Starting; the first run takes a few seconds longer.")
-    home = Settings.load(os.environ).home
-    prepare_home(home)
     with run_receivers(home / "demo.json") as receivers:
         port = LastUsedPortFile(home / "shop_port").choose_free_port(find_free_port())
         # The example shop embeds the portal in a frame. Both must be on the same host, since
@@ -75,12 +77,28 @@ def demo_command(seconds: float | None) -> None:
                 f"Receiver   {DOWN_ENDPOINT.tenant}/{DOWN_ENDPOINT.name} {state} it at"
                 f" {receivers.url}"
             )
+            click.echo(f"Commands   {format_shell_command('delivery list')}")
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
             saw_retry_and_dead_letter = _play(services, receivers, environ, seconds)
     _print_event_counts_by_tenant(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
+
+
+def _enter_own_home() -> Path:
+    """Make a folder of the demo's own the home of this process, and of the commands it prints."""
+    settings = Settings.load(os.environ)
+    if not settings.is_embedded:
+        raise SettingsError(
+            "The demo never fills a database of yours; run it without FENCEPOST_DATABASE_URL, and"
+            " without a FENCEPOST_CONFIG or FENCEPOST_PLATFORM that names one."
+        )
+    home = settings.home / "demo"
+    prepare_home(settings.home)
+    prepare_home(home)
+    os.environ["FENCEPOST_HOME"] = str(home)
+    return home
 
 
 def _play(

@@ -9,6 +9,7 @@ from fencepost.local.postgres import ensure_database_running
 from fencepost.operations import environments, first_access, migrations, release, split
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
+from fencepost.store.connections import schema_of
 
 despite_missing_keys_option = click.option(
     "--despite-missing-keys",
@@ -34,6 +35,11 @@ without_roles_option = click.option(
     "--despite-subscribers",
     is_flag=True,
     help="Change the schema although another server replicates this database logically.",
+)
+@click.option(
+    "--another-installation",
+    is_flag=True,
+    help="Install into FENCEPOST_SCHEMA although another schema of the database has Fencepost.",
 )
 @despite_missing_keys_option
 @without_roles_option
@@ -70,10 +76,9 @@ def migrate_command(*, split_fleet: bool, despite_missing_keys: bool, **flags: b
             with_keys = Settings.load(program="command")
             split.split_fleet(with_keys, actor=audit_actor_name(), echo=click.echo)
         revision = migrations.migrate_and_store_settings(settings, say=print_to_stderr, **flags)
-        click.echo(f"The schema {settings.schema} is at {revision}.")
+        with open_cli_connection(settings, "owner") as conn:
+            click.echo(f"The schema {schema_of(conn)} is at {revision}.")
         set_up_first_access(settings)
-        if upcoming:
-            release.warn_of_other_installations(settings, say=print_to_stderr)
 
 
 def set_up_first_access(settings: Settings) -> None:

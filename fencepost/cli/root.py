@@ -225,8 +225,8 @@ def _describe_database_error(error: psycopg.Error) -> str:
     message = " ".join((error.diag.message_primary or str(error)).split())
     if isinstance(error, _SCHEMA_MISMATCH_ERRORS):
         return (
-            f"the schema is not the one this version needs ({message}); check FENCEPOST_SCHEMA, or"
-            " run: fencepost migrate"
+            f"the schema is not the one this version needs ({message}); check any FENCEPOST_SCHEMA,"
+            " or run: fencepost migrate"
         )
     if isinstance(error, psycopg.errors.InsufficientPrivilege) and not error.diag.message_hint:
         return f"the database refused: {message}; after a restore, run: fencepost migrate"

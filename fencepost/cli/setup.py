@@ -19,7 +19,7 @@ from fencepost.operations.checks.installation import run_all_checks
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings, host
 from fencepost.settings.database_url import parse_database_url
-from fencepost.store.connections import read_single_login
+from fencepost.store.connections import read_single_login, schema_of
 
 
 @click.command(
@@ -146,7 +146,7 @@ def _run_doctor() -> bool:
 def _print_next_steps(settings: Settings, *, is_running: bool) -> None:
     url = settings.dashboard_url or dashboard_url_from_bind(settings)
     with open_cli_connection(settings, "dashboard") as conn:
-        login = read_single_login(conn, settings.schema)
+        login = read_single_login(conn, schema_of(conn))
         db = Session(conn, settings, "dashboard")
         is_first_login = first_access.add_admin_if_first_user(db)
         how = (
@@ -155,12 +155,13 @@ def _print_next_steps(settings: Settings, *, is_running: bool) -> None:
         if is_first_login and sys.stdout.isatty():
             how = f"{url}/login/{first_access.issue_admin_link(db)}"
     rights = f"the login {login}" if login else "a right: GRANT fencepost_producer TO its_login"
+    schema = f"  FENCEPOST_SCHEMA={settings.schema}\n" if settings.schema else ""
     keys = host.path_of("keys")
     state = "running" if is_running else "installed, but all of its services are disabled"
     click.echo(
         f"\nFencepost is {state}. To publish, your application needs:\n"
         f"  {rights}\n"
-        f"  FENCEPOST_SCHEMA={settings.schema}\n"
+        f"{schema}"
         f"  FENCEPOST_KEYS, from {keys}, if it publishes from Python\n"
         f"\nBack up  {host.path_of()}, with its keys and settings, apart from the database\n"
         f"Watch    {url}/statusz, with an uptime checker\n"

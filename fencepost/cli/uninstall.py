@@ -13,7 +13,7 @@ from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.connections import open_cli_connection
 from fencepost.operations.uninstall import drop_installation, list_objects_to_drop
 from fencepost.settings import Settings
-from fencepost.store.connections import views_of
+from fencepost.store.connections import schema_of, views_of
 from fencepost.store.installation import rights, uninstall
 from fencepost.store.installation.objects import SchemaObject
 from fencepost.text import escape_to_one_line, requote
@@ -43,8 +43,8 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     loaded = Settings.load(program="migrate")
     require_embedded_db_exists(loaded)
     with ensure_database_running(loaded) as settings:
-        schema = settings.schema
         with open_cli_connection(settings, "owner") as conn:
+            schema = schema_of(conn)
             objects = list_objects_to_drop(conn, schema)
             _print_objects_to_drop(conn, schema, objects, with_names=dry_run)
             if dry_run:
@@ -53,7 +53,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
                 uninstall.require_installation_unused(conn, schema)
             name = escape_to_one_line(conn.info.dbname)
         require_typed_confirmation("drop all of this", name, yes=yes)
-        notes = drop_installation(settings, is_forced=force)
+        notes = drop_installation(settings, schema, is_forced=force)
     click.echo("\n".join([f"Fencepost is removed from the database {name}.", *notes]))
 
 

@@ -1,6 +1,6 @@
 """Gives a database the demo's subscriptions, event types, history and portal links."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
 from uuid import UUID
@@ -21,8 +21,6 @@ from fencepost.demo.customers import (
 from fencepost.demo.history import HistoryInputs, insert_generated_history
 from fencepost.demo.receivers import ReceiverServer
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import ConflictError
-from fencepost.events import TENANT_WILDCARD
 from fencepost.local.services import dashboard_url_from_bind
 from fencepost.models import Subscription
 from fencepost.settings import Settings
@@ -104,10 +102,7 @@ def subscribe_receivers(
     *,
     actor: str,
 ) -> dict[DemoEndpoint, UUID]:
-    """Subscribe the receivers, or point an earlier run's subscriptions at them.
-
-    Raises ConflictError if the database has subscriptions that are not the demo's.
-    """
+    """Subscribe the receivers, or point an earlier run's subscriptions at them."""
     existing = store.list_subscriptions(conn, limit=200).rows
     urls = unseal_urls(conn, keyring, [each.id for each in existing])
     demo_subscriptions = {
@@ -120,12 +115,6 @@ def subscribe_receivers(
         for each in existing
         if _is_of_a_demo(each, urls.get(each.id, "")) and each not in demo_subscriptions.values()
     ]
-    others = [
-        subscription
-        for subscription in existing
-        if subscription not in retired and subscription not in demo_subscriptions.values()
-    ]
-    _refuse_non_demo_subscriptions(others, has_run_before=bool(demo_subscriptions or retired))
     for subscription in retired:
         store.remove_subscription(conn, subscription.id, actor=actor)
     ids = {}
@@ -138,18 +127,6 @@ def subscribe_receivers(
             continue
         ids[endpoint] = store.add_subscription(conn, keyring, spec, actor=actor)[0].id
     return ids
-
-
-def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_before: bool) -> None:
-    # Allow subscriptions that the user added in an earlier run, except those for every tenant.
-    if has_run_before:
-        others = [one for one in others if one.tenant == TENANT_WILDCARD]
-    if others:
-        raise ConflictError(
-            f"this database has a subscription of its own ({others[0].name}), which would get"
-            " the demo's events; remove it, or give the demo another folder:"
-            " FENCEPOST_HOME=/tmp/demo"
-        )
 
 
 def _is_of_a_demo(subscription: Subscription, whole_url: str) -> bool:

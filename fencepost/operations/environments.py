@@ -9,7 +9,7 @@ import psycopg
 from fencepost.errors import ConflictError, FencepostError, SchemaError, SettingsError
 from fencepost.operations.context import OperationContext
 from fencepost.settings import Settings
-from fencepost.store.connections import connect_without_role, take_role
+from fencepost.store.connections import connect_without_role, find_schema, take_role
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl, environment
 from fencepost.store.installation.environment import AcceptedEnvironments, format_environment_names
@@ -32,7 +32,7 @@ def require_name(settings: Settings) -> None:
     raise SettingsError(f"FENCEPOST_ENVIRONMENT: set it to the name of this environment. {advice}")
 
 
-def advise_on_name(url: str, schema: str) -> str:
+def advise_on_name(url: str, schema: str | None) -> str:
     """Return how to choose the environment's name, with any that the database has."""
     if names := _read_stored_names(url, schema):
         return (
@@ -42,12 +42,13 @@ def advise_on_name(url: str, schema: str) -> str:
     return "Give each environment its own, such as production or staging."
 
 
-def _read_stored_names(url: str, schema: str) -> list[str]:
+def _read_stored_names(url: str, schema: str | None) -> list[str]:
     """Return no name if the database is away, empty or too old to have one."""
     with (
         suppress(FencepostError, psycopg.Error),
         connect_without_role(url, timeout=_CONNECT_SECONDS) as conn,
     ):
+        schema = schema or find_schema(conn)
         # After a restore without owners, only the login itself may read them.
         with suppress(psycopg.errors.InsufficientPrivilege):
             return environment.list_stored_names(conn, schema)

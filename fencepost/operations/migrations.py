@@ -8,8 +8,8 @@ from psycopg import Connection
 from fencepost.errors import SchemaError
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
-from fencepost.store.connections import read_single_login
-from fencepost.store.installation import checks, environment, objects
+from fencepost.store.connections import read_single_login, schema_of
+from fencepost.store.installation import environment, objects
 from fencepost.store.installation.choices import store_choices
 from fencepost.store.schema import migrate
 
@@ -21,6 +21,7 @@ def migrate_and_store_settings(
     *,
     despite_subscribers: bool = False,
     without_roles: bool = False,
+    another_installation: bool = False,
     say: _Say = lambda _line: None,
 ) -> str:
     """Migrate, store the given settings and the environment, and return the schema revision."""
@@ -31,20 +32,20 @@ def migrate_and_store_settings(
         settings.schema,
         despite_subscribers=despite_subscribers,
         may_lack_roles=without_roles or settings.platform,
+        may_be_another=another_installation,
         say=say,
     )
     with open_cli_connection(settings, "owner") as conn, conn.transaction():
-        installed = objects.list_installed_objects(conn, settings.schema, revision)
+        schema = schema_of(conn)
+        installed = objects.list_installed_objects(conn, schema, revision)
         if fault := objects.describe_row_security(conn, installed):
             raise SchemaError("; ".join(fault))
         verdict = environment.judge_name(conn, settings.environment)
         if verdict and verdict.is_accepted:
             for change in store_choices(conn, settings, "migrate"):
                 say(f"Note: {change}.")
-        if login := read_single_login(conn, settings.schema):
+        if login := read_single_login(conn, schema):
             say(f"Note: this login cannot have Fencepost's roles, so all programs run as {login}.")
-        if shared := checks.describe_shared_schema(conn):
-            say(f"Warning: the schema {settings.schema} {shared}; {checks.SHARED_SCHEMA_ADVICE}")
         if settings.environment:
             _register_environment_name(conn, settings.environment, say)
     return revision

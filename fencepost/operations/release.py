@@ -13,7 +13,6 @@ from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.installation.environment import judge_name
-from fencepost.store.installation.setup import list_installations
 from fencepost.store.schema import current_revision, head_revision
 
 
@@ -50,16 +49,6 @@ def check_against_database(
             # An upgrade of the schema shuts the running workers out, so their keys do not matter.
             if beside_old_workers and current_revision(conn) == head_revision():
                 _refuse_on(check_workers_can_decrypt(conn, *rings))
-
-
-def warn_of_other_installations(settings: Settings, *, say: Callable[[str], object]) -> None:
-    """Name the database's other installations, since a mistyped schema makes a new one."""
-    with open_cli_connection(settings, "owner") as conn:
-        for schema in sorted(set(list_installations(conn)) - {settings.schema}):
-            say(
-                f"Warning: the schema {schema} has another installation, whose events this one does"
-                " not send. Check FENCEPOST_SCHEMA."
-            )
 
 
 def _load_keyrings(settings: Settings, say: Callable[[str], object]) -> tuple[Keyring, Keyring]:

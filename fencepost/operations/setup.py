@@ -28,7 +28,7 @@ from fencepost.settings.database_url import parse_database_url
 from fencepost.settings.secrets import read_or_create_secret
 from fencepost.settings.table import read_config_file
 from fencepost.store import connection_budget
-from fencepost.store.connections import connect_without_role, translate_database_errors
+from fencepost.store.connections import connect_without_role, find_schema, translate_database_errors
 from fencepost.store.installation import setup as store
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
 
@@ -43,7 +43,6 @@ _CREDENTIALS: Final = (
 _PUBLIC_FILES: Final = ("sslrootcert", "sslcert", "sslcrl")
 _NOT_STARTED_YET: Final = ".not-started"
 """This file tells an unfinished setup from one whose services were all disabled afterwards."""
-_NEW_SCHEMA: Final = "webhooks"
 _CONNECT_SECONDS: Final = 30
 _UPGRADE_NOTE: Final = (
     "Note: this upgrades the database's schema, and going back takes a backup from before it."
@@ -80,13 +79,14 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
     with _connect(choices.owner_url) as conn:
         installed = store.list_installations(conn)
         configured = _read_configuration()
-        schema = _choose_schema(configured.get("FENCEPOST_SCHEMA"), choices.schema, installed)
+        named = _choose_schema(configured.get("FENCEPOST_SCHEMA"), choices.schema, installed)
+        schema = named or find_schema(conn)
         is_installed = schema in installed
         lacking = [name for name in KEY_FILES if not host.has_file(name)]
         if lacking and is_installed and store.has_keys_in_use(conn, schema):
             raise ConflictError(_explain_missing_keys(schema, lacking))
         is_joining = is_installed and not (host.has_file("database-url") and _has_configuration())
-        wanted = _choose_settings(choices, configured, schema, is_installed=is_installed)
+        wanted = _choose_settings(choices, configured, named, is_installed=is_installed)
         new = {name: text for name, text in wanted.items() if text and name not in configured}
         settings = _check_settings(new, choices.owner_url, say)
         environments.require_name(settings)
@@ -98,7 +98,7 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
         return [
             *_file_steps(choices, new),
             *_unit_steps(),
-            _migration_step(choices, say),
+            _migration_step(choices, say, is_another=bool(installed) and not is_installed),
             *_login_steps(conn, choices.owner_url),
             _start_step(_choose_services(limit, settings)),
         ]
@@ -126,7 +126,10 @@ def _read_configuration() -> dict[str, str]:
     return values | host.read_variables(as_owner=True)
 
 
-def _choose_schema(configured: str | None, given: str | None, installed: Sequence[str]) -> str:
+def _choose_schema(
+    configured: str | None, given: str | None, installed: Sequence[str]
+) -> str | None:
+    """Return the schema that the settings must name, or None if the programs find it."""
     _refuse_change("FENCEPOST_SCHEMA", configured, given)
     if given:
         return given
@@ -137,7 +140,7 @@ def _choose_schema(configured: str | None, given: str | None, installed: Sequenc
             f"Fencepost is installed in the schemas: {', '.join(installed)}. Say with --schema"
             f" which one to use, or to make; FENCEPOST_SCHEMA is {configured or 'not set'}."
         )
-    return installed[0] if installed else _NEW_SCHEMA
+    return None
 
 
 def _refuse_change(name: str, configured: str | None, given: str | None) -> None:
@@ -162,7 +165,7 @@ def _has_configuration() -> bool:
 
 
 def _choose_settings(
-    choices: Choices, configured: dict[str, str], schema: str, *, is_installed: bool
+    choices: Choices, configured: dict[str, str], schema: str | None, *, is_installed: bool
 ) -> dict[str, str | None]:
     wanted = {"FENCEPOST_SCHEMA": schema, "FENCEPOST_ENVIRONMENT": choices.environment}
     environment = configured.get("FENCEPOST_ENVIRONMENT")
@@ -269,7 +272,7 @@ def _write_secret(name: str, make: Callable[[], str]) -> None:
 # The database
 
 
-def _migration_step(choices: Choices, say: Callable[[str], object]) -> Step:
+def _migration_step(choices: Choices, say: Callable[[str], object], *, is_another: bool) -> Step:
     def migrate() -> None:
         settings = load_settings(as_owner=True)
         check_keys = partial(
@@ -280,10 +283,13 @@ def _migration_step(choices: Choices, say: Callable[[str], object]) -> Step:
             say=say,
         )
         check_keys()  # while a refusal still leaves the running services at work
-        migrate_and_store_settings(settings, without_roles=choices.without_roles, say=say)
+        migrate_and_store_settings(
+            settings, without_roles=choices.without_roles, another_installation=is_another, say=say
+        )
         check_keys()  # only now can a database be read that is old, or lacks its grants
 
     command = "fencepost migrate" + " --without-roles" * choices.without_roles
+    command += " --another-installation" * is_another
     return Step("Migrate the database", [command], migrate)
 
 

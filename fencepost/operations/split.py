@@ -17,6 +17,7 @@ from fencepost.relay.sources import SourceSettings
 from fencepost.settings import Settings
 from fencepost.store import schema
 from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.connections import schema_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation import split as store
 from fencepost.store.installation.split import Node, StoredSource
@@ -62,7 +63,7 @@ def split_fleet(settings: Settings, *, actor: str, echo: Callable[[str], object]
     ):
         try:
             if schema.is_fleet(conn):
-                _split(_connect_to_nodes(conn, url, settings.schema, stack), settings, actor, echo)
+                _split(_connect_to_nodes(conn, url, schema_of(conn), stack), settings, actor, echo)
             else:
                 echo("This database is in no fleet, so there is nothing to split.")
         except InsufficientPrivilege as error:

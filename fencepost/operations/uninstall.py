@@ -27,10 +27,9 @@ def list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObjec
     return objects
 
 
-def drop_installation(settings: Settings, *, is_forced: bool) -> list[str]:
+def drop_installation(settings: Settings, schema: str, *, is_forced: bool) -> list[str]:
     """Drop the objects, then the schemas and roles. Return a sentence for each that stays."""
     url = settings.database_url or ""
-    schema = settings.schema
     with connect_with_migration_lock(url, schema, ddl.TOTAL_LOCK_RETRY_TIME) as conn:
         take_role(conn, "owner", schema)
         objects = list_objects_to_drop(conn, schema)

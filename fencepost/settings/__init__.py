@@ -95,10 +95,10 @@ class Settings:
         shown="none",
         secret=True,
     )
-    schema: str = declare_setting(
+    schema: str | None = declare_setting(
         read.parse_schema_name,
-        "The PostgreSQL schema that holds Fencepost's tables",
-        default="public",
+        "The PostgreSQL [schema](database.md#the-schema) that holds Fencepost's tables",
+        shown="the installation that is there, or `webhooks` for a new one",
     )
     outbox: bool = declare_setting(
         read.parse_bool,

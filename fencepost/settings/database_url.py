@@ -21,7 +21,7 @@ _URL_PATTERN: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _OF_THE_APPLICATION: Final = {"schema", "schema_search_path", "encoding"}
-"""These say nothing about how to connect. FENCEPOST_SCHEMA alone chooses our schema."""
+"""These say nothing about how to connect. They do not choose our schema either."""
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _TRANSLATIONS: Final = {
     **{f"ssl={mode}": f"sslmode={mode}" for mode in _SSL_MODES},

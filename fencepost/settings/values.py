@@ -106,6 +106,12 @@ def parse_proxy_url(text: str) -> str:
     )
 
 
+SEVERAL_INSTALLATIONS_MESSAGE: Final = (
+    "This database has several installations of Fencepost; set FENCEPOST_SCHEMA to the schema of"
+    " the one to use."
+)
+
+
 def parse_schema_name(text: str) -> str:
     """Check a schema name that needs no quoting and is not PostgreSQL's own."""
     if _SCHEMA_NAME_PATTERN.fullmatch(text) is None or text.startswith("pg_"):

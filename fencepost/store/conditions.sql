@@ -260,6 +260,19 @@ OFFSET 0
 -- Some models write a zero time instead of NULL, such as Go's year 1.
 (relayed_at IS NULL OR relayed_at < '2000-01-01')
 
+-- name: default_schema
+-- The schema of a program that has no FENCEPOST_SCHEMA, or NULL if several installations are equally likely.
+-- The schema that an application's tests have made beside a real one is never taken.
+(SELECT CASE count(*) WHEN 0 THEN 'webhooks' WHEN 1 THEN min(best.name) END
+   FROM (SELECT found.name
+           FROM (SELECT home.nspname::text AS name, home.nspname IN ('webhooks', 'public') AS has_usual_name,
+                        obj_description(v.oid, 'pg_class') IS NOT DISTINCT FROM 'fencepost.testing' AS is_for_tests
+                   FROM pg_class v JOIN pg_namespace home ON home.oid = v.relnamespace
+                  WHERE v.relname = 'fencepost_schema_version' AND v.relkind = 'r' AND v.relpersistence <> 't') found
+          WHERE found.has_usual_name OR NOT found.is_for_tests
+          ORDER BY found.is_for_tests, found.has_usual_name DESC
+          FETCH FIRST ROW WITH TIES) best)
+
 -- name: single_login(views)
 -- The login that owns an installation without roles, or NULL. The argument names the schema of the tenants' views.
 (SELECT pg_get_userbyid(mark.relowner)::text

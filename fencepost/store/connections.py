@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final, Literal, cast
+from weakref import WeakKeyDictionary
 
 import psycopg
 from psycopg import Connection, sql
@@ -15,6 +16,7 @@ from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
 
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
+from fencepost.settings.values import SEVERAL_INSTALLATIONS_MESSAGE
 from fencepost.store.encodings import register_replacing_dumpers, unstorable_text_error
 from fencepost.store.pooling import is_transaction_pooled, server_pid
 from fencepost.store.queries import load_named_statements, to_json_bytes
@@ -26,6 +28,7 @@ _SQL: Final = load_named_statements("connections.sql")
 
 STATEMENT_TIMEOUT: Final = timedelta(seconds=15)
 _MAX_IDENTIFIER_BYTES: Final = 63
+_schemas: Final[WeakKeyDictionary[Connection[Any], str]] = WeakKeyDictionary()
 
 _SESSION_TIMEOUT_SETTINGS: Final[Mapping[str, str]] = {
     "lock_timeout": "5s",
@@ -85,13 +88,14 @@ def connect(
     url: str,
     *,
     role: DatabaseRole,
-    schema: str = "public",
+    schema: str | None = None,
     name: str = "fencepost",
     statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> Connection[Any]:
     """Open an autocommit connection as ``fencepost_<role>``, with our session settings.
 
-    The login must be a member of the role. ``name`` appears in ``pg_stat_activity``.
+    The login must be a member of the role. ``name`` appears in ``pg_stat_activity``. Without
+    ``schema``, it is that of the installation which is there.
 
     Raises:
         DatabaseUnavailableError: the server cannot be reached.
@@ -144,7 +148,7 @@ def configure_database_session(
     conn: Connection[Any],
     *,
     role: DatabaseRole,
-    schema: str,
+    schema: str | None,
     statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> None:
     """Set the role, schema, timeouts and adapters of a new autocommit connection.
@@ -161,6 +165,7 @@ def configure_database_session(
     set_json_dumps(to_json_bytes, conn)
     if role == "worker":
         register_replacing_dumpers(conn)
+    schema = choose_schema(conn, schema)
     settings = {
         "search_path": f'"{schema}", pg_temp',
         **_REQUIRED_SESSION_SETTINGS,
@@ -184,6 +189,30 @@ def configure_database_session(
         return
     take_role(conn, role, schema)
     _set_session_settings(conn, {**_SETTINGS_RESET_TO_DEFAULT, **settings})
+
+
+def find_schema(conn: Connection[Any]) -> str:
+    """Return the schema of the database's installation, or the one that a first would get.
+
+    Raises:
+        SettingsError: there are several, so FENCEPOST_SCHEMA must choose.
+    """
+    with conn.cursor(row_factory=tuple_row) as cur:
+        ((schema,),) = cur.execute(_SQL.read_default_schema)
+    if schema is None:
+        raise SettingsError(SEVERAL_INSTALLATIONS_MESSAGE)
+    return str(schema)
+
+
+def choose_schema(conn: Connection[Any], configured: str | None) -> str:
+    """Return the configured schema or else the one that is found, and keep it for ``schema_of``."""
+    _schemas[conn] = configured or find_schema(conn)
+    return _schemas[conn]
+
+
+def schema_of(conn: Connection[Any]) -> str:
+    """Return the schema that a connection was opened for. For one of ours, this runs no query."""
+    return _schemas.get(conn) or find_schema(conn)
 
 
 def read_single_login(conn: Connection[Any], schema: str) -> str | None:
@@ -268,12 +297,13 @@ def views_of(schema: str) -> str:
     return name.decode()
 
 
-def confine_to_tenant(conn: Connection[Any], tenant: str, *, schema: str = "public") -> None:
+def confine_to_tenant(conn: Connection[Any], tenant: str, *, schema: str | None = None) -> None:
     """Restrict the current transaction to one tenant's rows.
 
     Table names then resolve to the tenant's views, and a query of a table without a view fails. The
     settings end with the transaction, so this is safe behind a pooler.
     """
+    schema = schema or schema_of(conn)
     views = views_of(schema)
     path = f'"{views}", "{schema}", pg_temp'
     conn.execute(_SQL.confine_to_tenant, {"views": views, "path": path, "tenant": tenant})

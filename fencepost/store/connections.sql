@@ -1,3 +1,6 @@
+-- name: read_default_schema
+SELECT {default_schema}
+
 -- name: read_single_login
 SELECT {single_login(%(views)s)}
 

@@ -28,9 +28,11 @@ from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
 from fencepost.store import connections, repairs
 from fencepost.store.connections import (
+    choose_schema,
     configure_migration_session,
     connect_without_role,
     read_single_login,
+    schema_of,
     take_role,
     translate_database_errors,
 )
@@ -59,11 +61,12 @@ _NAME_CLASH_ERRORS = (
 
 def migrate(
     url: str,
-    schema: str = "public",
+    schema: str | None = None,
     *,
     patience: timedelta = ddl.TOTAL_LOCK_RETRY_TIME,
     despite_subscribers: bool = False,
     may_lack_roles: bool = False,
+    may_be_another: bool = True,
     say: Callable[[str], object] = lambda _line: None,
 ) -> str:
     """Create, upgrade or repair the schema and return its revision.
@@ -73,10 +76,11 @@ def migrate(
 
     Args:
         url: a direct connection, not a pooler. If it lacks rights, the error names them.
-        schema: created if missing.
+        schema: created if missing. By default, that of the installation which is there.
         patience: how long to wait for another migration, or to retry a table lock.
         despite_subscribers: change the schema even if that stops logical replication.
         may_lack_roles: let the login own everything if it can neither create nor use our roles.
+        may_be_another: install although the database has an installation in another schema.
         say: called with a message about anything that was repaired.
 
     Raises:
@@ -84,8 +88,11 @@ def migrate(
         SchemaError: the migration cannot run; the message explains why.
     """
     with connect_with_migration_lock(url, schema, patience) as conn:
+        schema = schema_of(conn)
         # Check that a first installation can go ahead, before any role or schema is created.
         if not _has_alembic_version_table(conn, schema):
+            if not may_be_another:
+                _refuse_another_installation(conn, schema)
             _check_can_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.create_roles_and_schemas(conn, schema, may_lack_roles=may_lack_roles)
         with _explain_migration_errors(conn, schema):
@@ -118,7 +125,7 @@ def migrate(
 
 @contextmanager
 def connect_with_migration_lock(
-    url: str, schema: str, patience: timedelta
+    url: str, schema: str | None, patience: timedelta
 ) -> Iterator[Connection[Any]]:
     """Yield a direct autocommit connection as the login itself, holding the migration lock."""
     with translate_database_errors(), connect_without_role(url) as conn:
@@ -131,7 +138,7 @@ def connect_with_migration_lock(
             )
         configure_migration_session(conn)
         _take_migration_lock(conn, patience)
-        _set_search_path(conn, schema)
+        _set_search_path(conn, choose_schema(conn, schema))
         yield conn
 
 
@@ -156,6 +163,16 @@ def is_fleet(conn: Connection[Any]) -> bool:
     """Return whether this database is a node of a fleet, which releases before 0.9.0 could run."""
     has_nodes = "webhook_nodes" in objects.list_table_names(current_revision(conn) or "")
     return has_nodes and bool(fetch_value(conn, "SELECT EXISTS (SELECT FROM webhook_nodes)"))
+
+
+def _refuse_another_installation(conn: Connection[Any], schema: str) -> None:
+    if others := fetch_column(conn, _SQL.list_real_installations):
+        raise SchemaError(
+            f"Nothing was migrated: Fencepost is in the schema {' and '.join(others)} of this"
+            f" database, but FENCEPOST_SCHEMA is {schema}. Correct it, or remove it. For a second"
+            " installation, give the programs of each their FENCEPOST_SCHEMA, and run `fencepost"
+            " migrate --another-installation`."
+        )
 
 
 def _refuse_fleet(conn: Connection[Any]) -> None:
@@ -212,10 +229,7 @@ def check_schema_compatible(conn: Connection[Any]) -> None:
     if current is None and fetch_value(conn, _SQL.lacks_schema_usage_privilege):
         raise _missing_grants_error(conn)
     if current is None:
-        raise SchemaError(
-            "This database has no Fencepost schema of this name; check FENCEPOST_SCHEMA, or run"
-            " `fencepost migrate`."
-        )
+        raise _not_installed_error(conn)
     if current < needed_revision:
         raise SchemaError(f"The schema is at {current}, this version needs {needed_revision};"
                           " run `fencepost migrate`.")  # fmt: skip
@@ -225,6 +239,16 @@ def check_schema_compatible(conn: Connection[Any]) -> None:
     if row is not None and row[0] > needed_revision:
         raise SchemaError(f"The schema is at {current} and serves versions from {row[0]} on,"
                           f" but this one is {needed_revision}; upgrade Fencepost.")  # fmt: skip
+
+
+def _not_installed_error(conn: Connection[Any]) -> SchemaError:
+    others = fetch_column(conn, _SQL.list_real_installations)
+    if others and schema_of(conn) not in others:
+        return SchemaError(
+            f"Fencepost is in the schema {' and '.join(others)} of this database; correct"
+            " FENCEPOST_SCHEMA, or remove it."
+        )
+    return SchemaError("This database has no Fencepost schema; run `fencepost migrate`.")
 
 
 def _missing_grants_error(conn: Connection[Any]) -> SchemaError:
@@ -295,8 +319,8 @@ def _explain_migration_errors(conn: Connection[Any], schema: str) -> Iterator[No
 def _name_clash_error(schema: str, clashes: str) -> SchemaError:
     return SchemaError(
         f"Fencepost needs a name that is taken in the schema {schema}: {clashes}. Give a new"
-        " installation a schema of its own, such as FENCEPOST_SCHEMA=webhooks. For an existing one,"
-        " rename the other object."
+        " installation another schema with FENCEPOST_SCHEMA. For an existing one, rename the other"
+        " object."
     )
 
 

@@ -26,6 +26,12 @@ COMMENT ON TABLE fencepost_schema_version IS NULL
 INSERT INTO fencepost_schema_version (version_num)
 SELECT %(revision)s WHERE NOT EXISTS (SELECT FROM fencepost_schema_version)
 
+-- name: list_real_installations
+SELECT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.relname = 'fencepost_schema_version' AND c.relkind = 'r' AND c.relpersistence <> 't'
+   AND obj_description(c.oid, 'pg_class') IS DISTINCT FROM 'fencepost.testing'
+ ORDER BY 1
+
 -- name: lacks_schema_usage_privilege
 -- Whether Fencepost is installed in the first schema of the search path, but this role lacks USAGE on that schema.
 SELECT to_regclass('fencepost_schema_version') IS NULL AND {our_table('fencepost_schema_version')} IS NOT NULL

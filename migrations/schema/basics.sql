@@ -1,6 +1,6 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
--- The schema, unless FENCEPOST_SCHEMA names another. The role fencepost_owner owns Fencepost's objects in it.
+-- In these files, public stands for the installation's schema. The role fencepost_owner owns Fencepost's objects in it.
 GRANT ALL ON SCHEMA public TO fencepost_owner;
 GRANT USAGE ON SCHEMA public TO fencepost_worker;
 GRANT USAGE ON SCHEMA public TO fencepost_dashboard;

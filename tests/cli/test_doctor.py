@@ -256,7 +256,9 @@ def test_a_restore_into_existing_tables_is_named(fencepost, owner, records):
 
 def test_a_wrong_schema_is_told_the_right_one_instead_of_to_migrate(fencepost):
     (found,) = findings(fencepost, allow_networks=None, schema="webhooks")
-    assert found.endswith("Fix: set FENCEPOST_SCHEMA=public")
+    assert "in the schema public" in found
+    assert "FENCEPOST_SCHEMA" in found
+    assert "migrate" not in found
 
 
 def test_a_token_in_use_is_named_before_it_expires(fencepost, records):

@@ -94,4 +94,5 @@ def test_platform_migrate_reports_missing_environment_and_second_schema(fencepos
     hosted = {"platform": 1, "dashboard_url": "https://ops.example.com", "environment": "live"}
     assert "another" not in fencepost.run("migrate", **hosted).stderr
     assert '"live"' in fencepost.run("migrate", **hosted | {"environment": None}, status=2).stderr
-    assert "public has another" in fencepost.run("migrate", **hosted, schema="webhook").stderr
+    second = fencepost.run("migrate", **hosted, schema="webhook", status=1)
+    assert "in the schema public" in second.stderr

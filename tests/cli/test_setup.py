@@ -112,7 +112,6 @@ def test_it_is_killed_at_each_step_and_replaces_nothing(tmp_path, empty_url):
         **dict.fromkeys([*SECRETS, "environment"], 0o600),
     }
     assert host.read("fencepost.conf").splitlines() == [
-        "FENCEPOST_SCHEMA=webhooks",
         "FENCEPOST_ENVIRONMENT=production",
         "FENCEPOST_RETRY_STATUSES=301,302,303,307,308,401,403,404,405",
     ]
@@ -182,9 +181,10 @@ def test_it_makes_no_keys_for_data_that_has_some_and_takes_the_copied_ones(
 
     host.write(**keys, database_url=db_url)
     assert_is_running(host, host.setup(db_url))
-    assert "FENCEPOST_SCHEMA=public" in host.read("fencepost.conf")
+    assert "FENCEPOST_SCHEMA" not in host.read("fencepost.conf")
     assert "orders" in host.run("subscription", "list").stdout
     assert "has another URL" in host.setup(f"{db_url}&connect_timeout=9").stderr
+    host.write(conf=host.read("fencepost.conf") + "\nFENCEPOST_SCHEMA=public")
     assert "edit that" in host.setup(db_url, "--schema", "other").stderr
 
 
@@ -322,7 +322,7 @@ def test_it_warns_of_an_environment_that_is_open_or_misread(host, empty_url):
         assert "chmod 600" in output
         assert "systemd does not read line 1" in output
     assert '"bob\'s test"' in host.run("environment", "show").stdout
-    assert "FENCEPOST_SCHEMA=webhooks" in host.read("fencepost.conf")
+    assert "webhooks" in host.run("migrate").stdout
 
 
 def test_a_second_machine_keeps_what_the_database_stores(host, db_url, records, keys):

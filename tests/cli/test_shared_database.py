@@ -27,17 +27,6 @@ def test_alembic_changes_only_the_applications_tables(db_url, include_schemas, s
     assert [(change, table.name) for change, table in changes] == [("remove_table", "obsolete")]
 
 
-@pytest.mark.slow
-def test_migrating_warns_of_a_shared_schema_unless_it_is_djangos(fencepost, superuser_url):
-    with psycopg.connect(superuser_url, autocommit=True) as conn:
-        conn.execute('CREATE TABLE "orders\x1b[2J" ()')
-        warning = fencepost.run("migrate").stderr
-        assert "without_fencepost" in warning
-        assert "\x1b" not in warning
-        conn.execute("CREATE TABLE django_migrations ()")
-        assert "shared" not in fencepost.run("migrate").stderr
-
-
 def test_the_doctor_warns_of_a_schema_shared_with_the_application(fencepost, superuser_url):
     with psycopg.connect(superuser_url, autocommit=True) as conn:
         make_healthy(conn)
@@ -46,4 +35,14 @@ def test_the_doctor_warns_of_a_schema_shared_with_the_application(fencepost, sup
         conn.execute("ALTER TABLE shop.orders SET SCHEMA public")
     (found,) = findings(fencepost, allow_networks=None)
     assert found.startswith("warning  schema: it is shared with other tables (public.orders)")
-    assert "FENCEPOST_SCHEMA=webhooks" in found
+    assert "without_fencepost" in found
+
+
+def test_the_warning_escapes_names_and_spares_django(fencepost, superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        make_healthy(conn)
+        conn.execute('CREATE TABLE "orders\x1b[2J" ()')
+        (found,) = findings(fencepost, allow_networks=None)
+        assert "\x1b" not in found
+        conn.execute("CREATE TABLE django_migrations ()")
+        assert findings(fencepost, allow_networks=None) == []

@@ -170,6 +170,7 @@ def test_demo_shows_a_retry_a_fenced_write_an_outage_and_a_replay(
 ) -> None:
     demo = Command(environ_of_home, "demo")
     receivers = demo.says(r"repair it at (\S+)")[1]
+    demo.environ = demo.environ | {"FENCEPOST_HOME": str(home / "demo")}
 
     def paste(command):  # into another shell, which has none of the demo's settings
         shell = {"PATH": os.environ["PATH"]}
@@ -186,9 +187,9 @@ def test_demo_shows_a_retry_a_fenced_write_an_outage_and_a_replay(
 
     demo.says(r"Its incident:\n.+/incidents/")
     demo.says("is up again")
-    with EmbeddedServer(home) as server, psycopg.connect(server.superuser_url()) as conn:
+    with EmbeddedServer(home / "demo") as server, psycopg.connect(server.superuser_url()) as conn:
         conn.execute(  # skips the minute until the next probe
-            "UPDATE webhook_incidents SET probed_at = down_since + interval '1 ms'"
+            "UPDATE webhooks.webhook_incidents SET probed_at = down_since + interval '1 ms'"
             " WHERE probed_at IS NOT NULL"
         )
     waited = paste(demo.says(r"like this one:\n.+\n  (.+)\n")[1])
@@ -224,9 +225,9 @@ def test_demo_shows_a_retry_a_fenced_write_an_outage_and_a_replay(
     again.says(f"is up; break it at {receivers}\n")
     again.says(re.search(r"Embedded +\S+", demo.output)[0])
     assert again.wait() == 1, "a second is too short, and the history does not count"
-    names = json.loads(again.run("subscription", "list", "--json").stdout)["data"]
+    names = json.loads(demo.run("subscription", "list", "--json").stdout)["data"]
     assert len(names) == len(ENDPOINTS) + 2, "the second run takes the subscriptions over"
-    again.run("verify").check_returncode()
+    demo.run("verify").check_returncode()
 
 
 def test_a_frozen_worker_ends_with_a_demo_that_is_killed(
@@ -238,12 +239,23 @@ def test_a_frozen_worker_ends_with_a_demo_that_is_killed(
     wait_until_nothing_runs(home)
 
 
-def test_demo_refuses_a_database_with_real_subscriptions(environ: Any, db_url: str) -> None:
+def test_up_has_nothing_of_a_demo_in_the_same_folder(environ_of_home: dict[str, str]) -> None:
+    demo = Command(environ_of_home, "demo")
+    demo.says("Ctrl-C stops everything")
+    assert demo.end() == 0
+    up = Command(environ_of_home, "up")
+    up.says("Ctrl-C stops everything")
+    assert json.loads(up.run("subscription", "list", "--json").stdout)["data"] == []
+    assert up.end() == 0
+
+
+def test_demo_refuses_a_database_of_yours_although_it_is_empty(environ: Any, db_url: str) -> None:
     settings = environ(db_url, bind=f"127.0.0.1:{free_port()}")
-    assert Command(settings, "subscription", "add", "orders", "http://127.0.0.1:8999/").wait() == 0
     demo = Command(settings, "demo")
     assert demo.wait() == 1
-    demo.says("a subscription of its own")
+    demo.says("FENCEPOST_DATABASE_URL")
+    with psycopg.connect(db_url) as conn:
+        assert conn.execute("SELECT FROM webhook_subscriptions").fetchall() == []
 
 
 def test_several_workers_work_and_stop_together(environ: Any, db_url: str) -> None:

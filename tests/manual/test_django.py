@@ -39,7 +39,7 @@ def test_django_guide_leads_from_installation_to_a_delivery(
     folder.mkdir()
     environ = OUTSIDE | {"FENCEPOST_BIND": f"127.0.0.1:{free_port()}"}
     with (
-        fresh_database("template0") as url,
+        fresh_database("template0", untouched=True) as url,
         Terminal(folder, environ | {"DATABASE_URL": url}, name="django") as terminal,
     ):
         terminal.type(f". {server_env}/activate")

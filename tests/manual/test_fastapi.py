@@ -35,7 +35,10 @@ def test_fastapi_guide_leads_to_a_signed_delivery_in_one_trace(
     page = page.replace("path/to/fencepost", str(wheel))
     *until_delivered, (stop, _) = steps(WITHOUT_OUR_SETTINGS.sub("FENCEPOST_CONFIG= ", page))
     environ = with_uv(tmp_path) | {"FENCEPOST_BIND": f"127.0.0.1:{ports['8080']}"}
-    with fresh_database("template0") as url, fresh_database("template0") as test_url:
+    with (
+        fresh_database("template0", untouched=True) as url,
+        fresh_database("template0", untouched=True) as test_url,
+    ):
         environ |= {"DATABASE_URL": url, "TEST_DATABASE_URL": test_url}
         with Terminal(place, environ, name="fastapi") as terminal:
             for commands, shown in until_delivered:

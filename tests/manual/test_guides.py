@@ -83,7 +83,7 @@ def test_the_contents_list_every_guide_and_each_has_a_test():
 @pytest.mark.parametrize("name", [each for each in GUIDES if each not in WITH_A_RIG_OF_THEIR_OWN])
 def test_guide_commands_run_and_print_the_documented_output(follow, name, server, fresh_database):
     assert list(steps(guide(name)))
-    with fresh_database("template0") as url:
+    with fresh_database("template0", untouched=True) as url:
         empty = server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"])
         with follow(INCIDENT_STORIES.sub("", guide(name)), TEST_DATABASE_URL=empty) as terminal:
             terminal.type("fencepost delivery list --error filter_failed --error transform_failed")

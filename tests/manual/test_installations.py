@@ -153,7 +153,10 @@ def own_database(url, keys=None):
 
 @pytest.fixture(scope="module")
 def site(serving, fresh_database):
-    with fresh_database("template0") as url, serving("server", **own_database(url)) as site:
+    with (
+        fresh_database("template0", untouched=True) as url,
+        serving("server", **own_database(url)) as site,
+    ):
         site.environ["FENCEPOST_TOKEN"] = site.command("token", "add", "app", "--role=admin")
         yield site
 
@@ -190,9 +193,9 @@ def test_package_without_extras_publishes_and_receives(site):
 
 
 def test_package_without_extras_writes_to_an_outbox_and_tests_that(site, fresh_database):
-    with fresh_database("template0") as url:
+    with fresh_database("template0", untouched=True) as url:
         site.python("", APPLICATIONS_TEST, DATABASE_URL=url, FENCEPOST_OUTBOX="1")
-    with fresh_database("template0") as url:
+    with fresh_database("template0", untouched=True) as url:
         with psycopg.connect(url) as conn:
             conn.execute(outbox_table_ddl())
         site.command("source", "add", "shop", url)
@@ -230,7 +233,7 @@ def test_server_has_every_module_and_creates_a_test_database(site, fresh_databas
         for path in (ROOT / folder).rglob("[!_]*.py")
     ]
     site.python("server", IMPORT, *modules)
-    with fresh_database("template0") as url:
+    with fresh_database("template0", untouched=True) as url:
         site.python("server", APPLICATIONS_TEST, DATABASE_URL=url)
 
 
@@ -256,7 +259,7 @@ def test_embedded_runs_the_readmes_job(serving):
 
 
 def test_kms_producer_publishes_to_a_server_with_kms(serving, fresh_database):
-    with AwsKms() as kms, fresh_database("template0") as url:
+    with AwsKms() as kms, fresh_database("template0", untouched=True) as url:
         settings = own_database(url, f"aws-kms:{kms.create_key()}") | kms.environ
         with serving("server,kms", **settings) as site:
             assert site.request_of(site.python("kms", PUBLISH, "a.b")).body == b"{}"

@@ -103,7 +103,7 @@ def test_the_demo_runs_from_the_wheel_alone_and_leaves_nothing_running(
             demo.send_signal(signal.SIGINT)
             status = demo.wait(timeout=120)
     assert status == 0, log.read_text()
-    assert not (home / "postgres" / "postmaster.pid").exists()
+    assert not (home / "demo" / "postgres" / "postmaster.pid").exists()
 
 
 def test_twine_accepts_the_wheel_and_the_sdist(wheel: Path) -> None:

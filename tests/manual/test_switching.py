@@ -32,11 +32,11 @@ def receive(request):
     return Answer(200 if is_ours and is_known and is_signed else 401)
 
 
-def test_unchanged_receivers_accept_every_event(server_env, environ, db_url, tmp_path):
+def test_unchanged_receivers_accept_every_event(server_env, environ, new_url, tmp_path):
     path = os.pathsep.join([str(server_env), os.environ["PATH"]])
-    given = environ(db_url) | {"PATH": path, "DATABASE_URL": db_url}
+    given = environ(new_url) | {"PATH": path, "DATABASE_URL": new_url}
     with (
-        psycopg.connect(db_url, autocommit=True) as conn,
+        psycopg.connect(new_url, autocommit=True) as conn,
         Receiver(receive) as receiver,
         Terminal(tmp_path, given, name="shell") as shell,
     ):
@@ -49,15 +49,16 @@ def test_unchanged_receivers_accept_every_event(server_env, environ, db_url, tmp
             shell.follow(commands, shown)
         for tenant in ("acme", "007"):
             conn.execute(
-                """SELECT webhook_publish_json('order.shipped', '{"to": "Zoë"}', tenant => %s)""",
+                "SELECT webhooks.webhook_publish_json("
+                """'order.shipped', '{"to": "Zoë"}', tenant => %s)""",
                 [tenant],
             )
         shell.type_ahead("fencepost worker")
-        delivered = "SELECT FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
+        delivered = "SELECT FROM webhooks.webhook_deliveries WHERE current_state = 'DELIVERED'"
         eventually(lambda: conn.execute(delivered).rowcount == 4)
-        eventually(lambda: conn.execute("SELECT FROM webhook_notices").rowcount)
+        eventually(lambda: conn.execute("SELECT FROM webhooks.webhook_notices").rowcount)
         assert shell.end() == 0
-        assert conn.execute("SELECT count(*) FROM webhook_events").fetchone() == (3,)
+        assert conn.execute("SELECT count(*) FROM webhooks.webhook_events").fetchone() == (3,)
     assert sorted((each.target, *json.loads(each.body)) for each in receiver.requests) == [
         ("/007", "to"), ("/acme/crm", "invoice"), ("/acme/erp", "invoice"), ("/acme/erp", "to"),
     ]  # fmt: skip

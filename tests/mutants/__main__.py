@@ -65,7 +65,7 @@ def all_mutants(home: Path) -> Iterator[Mutant]:
     yield from guards.of_statements(ROOT)
     yield from guards.of_moves(ROOT)
     with EmbeddedServer(home, configuration={"fsync": "off"}) as server:
-        migrate(server.url())
+        migrate(server.url(), "public")
         with psycopg.connect(server.superuser_url()) as conn:
             yield from guards.of_database(conn, head_revision())
         with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:

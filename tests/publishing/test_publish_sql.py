@@ -358,7 +358,7 @@ def test_json_is_checked_as_in_python_in_a_database_of_any_encoding(superuser_ur
         create = f"CREATE DATABASE {name} TEMPLATE template0 ENCODING {encoding} LOCALE 'C'"
         admin.execute(f"{create} LOCALE_PROVIDER libc".encode())
         try:
-            migrate(url)
+            migrate(url, "public")
             options = f"-c standard_conforming_strings={unusual_strings(admin)}"
             with psycopg.connect(url, options=options) as conn:
                 for payload in VALID_JSON:

@@ -277,7 +277,7 @@ def test_tenant_id_round_trips_in_non_utf8_databases(server, producer, encoding)
             f"CREATE DATABASE {name} TEMPLATE template0 OWNER fencepost"
             f" ENCODING '{encoding}' LOCALE 'C' LOCALE_PROVIDER libc"
         )
-        migrate(url)
+        migrate(url, "public")
         with psycopg.connect(url, options="-c array_nulls=off") as conn:
             publish(conn, "a.b", {}, tenant=text, producer=producer)
             events = [NewEvent("a.b", b"{}", tenant=tenant) for tenant in (text, None)]

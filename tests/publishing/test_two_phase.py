@@ -45,7 +45,7 @@ def url():
         tempfile.TemporaryDirectory() as folder,
         EmbeddedServer(Path(folder) / "home", configuration=configuration) as server,
     ):
-        migrate(server.url())
+        migrate(server.url(), "public")
         with psycopg.connect(server.url()) as conn:
             conn.execute(Inbox.ddl)
             conn.execute("""

@@ -23,7 +23,7 @@ def latin_url(server):
             " ENCODING 'LATIN1' LOCALE 'C' LOCALE_PROVIDER libc"
         )
         url = server.url().replace("/fencepost?", "/latin?")
-        migrate(url)
+        migrate(url, "public")
         yield url
         conn.execute("DROP DATABASE latin WITH (FORCE)")
 

@@ -37,6 +37,10 @@ class Databases:
             f" STRATEGY FILE_COPY {options}"
         )
 
+    def search_webhooks(self, name):
+        """Let a database's sessions find a new installation's tables without their schema."""
+        self._conn.execute(f'ALTER DATABASE "{name}" SET search_path = "$user", public, webhooks')
+
     @contextmanager
     def clone(self, template):
         """Yield the name of a new database, and drop it afterwards."""

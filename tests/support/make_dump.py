@@ -32,6 +32,7 @@ SETTINGS = {
     "endpoint_keys": "endpoints:" + base64.b64encode(b"the endpoints' key of every dump").decode(),
     "secret_key": "signs the cookies and cursors of stored dumps",
     "environment": "production",
+    "schema": "public",  # as in every stored dump
 }
 PASSWORD = "a password for stored dumps"
 BY_LIBRARY = """

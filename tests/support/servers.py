@@ -24,6 +24,7 @@ CONFIGURATION = {
     "full_page_writes": "off",
     "shared_buffers": "32MB",
     "jit": "off",
+    "search_path": "public,webhooks",  # so that tests name no schema
 }
 
 
@@ -35,7 +36,7 @@ def new_server(home, configuration=CONFIGURATION):
 def make_template(home):
     """Return a stopped data folder with a migrated database."""
     with new_server(home) as server:
-        migrate(server.url())
+        migrate(server.url(), "public")
     return home / POSTGRES_DATA_FOLDER
 
 

@@ -35,7 +35,12 @@ class RebuildIndexesStep:
     """Rebuilds one index at a time, on a connection of its own, and only polls for the result."""
 
     def __init__(
-        self, db: ReconnectingDbConnection, *, url: str, schema: str, clock: Callable[[], float]
+        self,
+        db: ReconnectingDbConnection,
+        *,
+        url: str,
+        schema: str | None,
+        clock: Callable[[], float],
     ) -> None:
         self._db = db
         self._url = url

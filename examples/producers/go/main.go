@@ -15,7 +15,7 @@ func bill(ctx context.Context, conn *pgx.Conn, id, customer string, amount int) 
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		event := map[string]any{"type": "invoice.created", "invoice": id, "amount": amount}
 		_, err := tx.Exec(ctx,
-			"SELECT webhook_publish_json($1, $2::jsonb, tenant => $3, idempotency_key => $4)",
+			"SELECT webhooks.webhook_publish_json($1, $2::jsonb, tenant => $3, idempotency_key => $4)",
 			event["type"], event, customer, "created-"+id)
 		if err != nil {
 			return err

@@ -5,7 +5,7 @@ import module java.sql;
 void bill(Connection db, String id, String customer, int amount) throws SQLException {
   db.setAutoCommit(false);
   try (var publish = db.prepareStatement("""
-          SELECT webhook_publish_json('invoice.created',
+          SELECT webhooks.webhook_publish_json('invoice.created',
             jsonb_build_object('type', 'invoice.created', 'invoice', ?, 'amount', ?),
             tenant => ?, idempotency_key => ?)""");
       var insert = db.prepareStatement(

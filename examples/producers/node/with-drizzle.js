@@ -10,7 +10,7 @@ function bill(id, customer, amount) {
   return db.transaction(async (tx) => {
     const event = { type: "invoice.created", invoice: id, amount };
     // On tx, not db, which would use another connection and commit at once.
-    await tx.execute(sql`SELECT webhook_publish_json(
+    await tx.execute(sql`SELECT webhooks.webhook_publish_json(
       ${event.type}, ${JSON.stringify(event)}::jsonb,
       tenant => ${customer}, idempotency_key => ${`created-${id}`})`);
     await tx.insert(invoices).values({ id, customer, amount }).onConflictDoNothing();

@@ -10,7 +10,7 @@ async function bill(id, customer, amount) {
     await client.query("BEGIN");
     const event = { type: "invoice.created", invoice: id, amount };
     await client.query(
-      "SELECT webhook_publish_json($1, $2::jsonb, tenant => $3, idempotency_key => $4)",
+      "SELECT webhooks.webhook_publish_json($1, $2::jsonb, tenant => $3, idempotency_key => $4)",
       [event.type, JSON.stringify(event), customer, `created-${id}`],
     );
     await client.query(

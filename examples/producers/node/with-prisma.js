@@ -9,7 +9,7 @@ function bill(id, customer, amount) {
   return prisma.$transaction(async (tx) => {
     const event = { type: "invoice.created", invoice: id, amount };
     // On tx, not prisma, which would use another connection and commit at once.
-    await tx.$executeRaw`SELECT webhook_publish_json(
+    await tx.$executeRaw`SELECT webhooks.webhook_publish_json(
       ${event.type}, ${JSON.stringify(event)}::jsonb,
       tenant => ${customer}, idempotency_key => ${`created-${id}`})`;
     await tx.invoice.upsert({ where: { id }, create: { id, customer, amount }, update: {} });

@@ -6,7 +6,7 @@ function bill(PDO $db, string $id, string $customer, int $amount): void
     $db->beginTransaction();
     try {
         $event = ['type' => 'invoice.created', 'invoice' => $id, 'amount' => $amount];
-        $db->prepare('SELECT webhook_publish_json(?, ?::jsonb, tenant => ?, idempotency_key => ?)')
+        $db->prepare('SELECT webhooks.webhook_publish_json(?, ?::jsonb, tenant => ?, idempotency_key => ?)')
             ->execute([$event['type'], json_encode($event, JSON_THROW_ON_ERROR), $customer, "created-$id"]);
         $db->prepare('INSERT INTO invoices (id, customer, amount) VALUES (?, ?, ?) ON CONFLICT DO NOTHING')
             ->execute([$id, $customer, $amount]);

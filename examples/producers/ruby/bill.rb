@@ -11,7 +11,7 @@ def bill(id, customer, amount)
     event = { type: "invoice.created", invoice: id, amount: amount }
     # execute, because the query cache could answer a repeated select_value.
     Invoice.connection.execute(Invoice.sanitize_sql([
-      "SELECT webhook_publish_json(?, ?::jsonb, tenant => ?, idempotency_key => ?)",
+      "SELECT webhooks.webhook_publish_json(?, ?::jsonb, tenant => ?, idempotency_key => ?)",
       event[:type], event.to_json, customer, "created-#{id}"
     ]))
     Invoice.create_with(customer: customer, amount: amount).find_or_create_by!(id: id)

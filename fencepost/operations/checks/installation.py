@@ -24,10 +24,10 @@ from fencepost.operations.checks.sources import check_sources
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings, host
 from fencepost.settings.secrets import has_embedded_database
+from fencepost.store.connections import schema_of
 from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import environment
 from fencepost.store.installation.choices import read_choices
-from fencepost.store.installation.setup import list_installations
 from fencepost.store.publishing.publish import require_publish_settings
 from fencepost.store.schema import check_schema_compatible, describe_failed_restore
 
@@ -66,14 +66,10 @@ def _check_database(conn: Connection[Any], settings: Settings) -> Iterator[Docto
     yield from database.check_listen_notify(conn)
     yield from database.check_primary_and_standbys(conn)
     yield from database.check_replica_for_exports(settings)
-    if damage := describe_failed_restore(conn, settings.schema):
+    if damage := describe_failed_restore(conn, schema_of(conn)):
         yield problem("schema", *damage)
         return
-    yield from check_owners_and_grants(conn, settings.schema)
-    if (others := list_installations(conn)) and settings.schema not in others:
-        message = f"Fencepost is not in the schema {settings.schema}"
-        yield problem("schema", message, f"set FENCEPOST_SCHEMA={' or '.join(others)}")
-        return
+    yield from check_owners_and_grants(conn, schema_of(conn))
     check_schema_compatible(conn)
     yield from schema.check_revision_and_triggers(conn)
     require_publish_settings(conn)

@@ -25,8 +25,7 @@ MAX_INDEX_BLOAT_BYTES: Final = 64 * 1024**2
 MAX_RETAINED_WAL_BYTES: Final = 1024**3
 """The bytes of WAL that a replication slot may retain while its standby restarts."""
 SHARED_SCHEMA_ADVICE: Final = (
-    "give a new installation a schema of its own with FENCEPOST_SCHEMA=webhooks; for one in use,"
-    " exclude its tables, in Alembic with fencepost.alembic.without_fencepost"
+    "exclude its tables, in Alembic with fencepost.alembic.without_fencepost"
     " (docs/guides/production.md)"
 )
 

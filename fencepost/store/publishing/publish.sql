@@ -14,12 +14,19 @@ SELECT FROM webhook_publish_settings;
 -- name: read_payload_keys
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
--- name: read_function_privileges
--- Whether the login may call these functions. A database at an older revision lacks them, and
+-- name: read_installation
+-- Its schema, and whether the login may call these functions. A database at an older revision lacks them, and
 -- some logins are only allowed to publish.
-SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
-       has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE'),
-       has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_is_compressing'), 'EXECUTE');
+SELECT chosen.name,
+       bool_or(p.proname = 'webhook_worker_keys'),
+       bool_or(p.proname = 'webhook_refusing_schema'),
+       bool_or(p.proname = 'webhook_is_compressing')
+  FROM (SELECT coalesce(%(schema)s::text, {default_schema}) AS name) chosen
+  LEFT JOIN pg_namespace n ON n.nspname = chosen.name
+  LEFT JOIN pg_proc p
+         ON p.pronamespace = n.oid AND has_function_privilege(p.oid, 'EXECUTE')
+        AND p.proname IN ('webhook_worker_keys', 'webhook_refusing_schema', 'webhook_is_compressing')
+ GROUP BY chosen.name;
 
 -- name: read_keys_and_catalogue
 SELECT ({keys})::text, ({version})::text, {compress};
@@ -96,7 +103,8 @@ SELECT {schema}.webhook_publish_test(
            %(key_id)s::text, %(sealed)s::bytea, %(node)s::text, %(subscription_id)s::uuid);
 
 -- name: publish_internal_events
-SELECT {schema}.webhook_publish_own(
+-- Only a worker runs this, and its search_path has the schema.
+SELECT webhook_publish_own(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
            %(sealed)b::bytea[], %(node)s::text);
 

@@ -7,7 +7,7 @@ import psycopg
 from psycopg import sql
 
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.store.connections import connect, connect_without_role
+from fencepost.store.connections import connect, connect_without_role, find_schema
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.rows import fetch_value
@@ -20,9 +20,10 @@ _RESET_BLOCKED_MESSAGE: Final = (
 _TEST_DB_NAME_PATTERN: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
 
 
-def migrate_test_database(url: str, schema: str) -> None:
+def migrate_test_database(url: str, schema: str | None) -> None:
     """Migrate, and mark the database for tests if Fencepost is new in it or its name says test."""
     with connect_without_role(url) as conn:
+        schema = schema or find_schema(conn)
         is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
         is_for_tests = is_new or _TEST_DB_NAME_PATTERN.search(conn.info.dbname)
     migrate(url, schema)
@@ -31,9 +32,10 @@ def migrate_test_database(url: str, schema: str) -> None:
             conn.execute(_SQL.mark_as_test_database)
 
 
-def delete_all_events_in_test_db(url: str, schema: str) -> None:
+def delete_all_events_in_test_db(url: str, schema: str | None) -> None:
     """Delete all events of a test database, and every row that refers to an event or delivery."""
     with connect_without_role(url) as conn:
+        schema = schema or find_schema(conn)
         if not fetch_value(conn, _SQL.is_test_database, {"schema": schema}):
             raise _not_test_database_error(conn)
     try:

@@ -32,10 +32,16 @@ const client = new (require("pg").Client)(process.argv[1]);
 
 
 @pytest.fixture
+def db_url(new_url: str) -> str:
+    return new_url
+
+
+@pytest.fixture
 def url(fencepost: Fencepost, monkeypatch: pytest.MonkeyPatch) -> Any:
     """A database with bills; this process's settings point at it."""
     for name, value in fencepost.environ.items():
         monkeypatch.setenv(name, value)
+    fencepost.db.execute("SET search_path = webhooks")
     url = fencepost.environ["FENCEPOST_DATABASE_URL"]
     with psycopg.connect(url) as conn:
         conn.execute("CREATE TABLE bills (invoice int, amount int)")

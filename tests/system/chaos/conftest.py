@@ -77,7 +77,7 @@ def servers():
 def durable(servers: Path) -> Iterator[EmbeddedServer]:
     """A server of its own, with fsync on."""
     with EmbeddedServer(servers / "durable") as server:
-        migrate(server.url())
+        migrate(server.url(), "public")
         yield server
 
 

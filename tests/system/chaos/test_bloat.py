@@ -40,7 +40,7 @@ class Room(NamedTuple):
 def tidy(tmp_path: Path) -> Iterator[EmbeddedServer]:
     """A server whose autovacuum runs every second, instead of every minute."""
     with EmbeddedServer(tmp_path / "tidy", configuration={"autovacuum_naptime": "1"}) as server:
-        migrate(server.url())
+        migrate(server.url(), "public")
         yield server
 
 

@@ -88,6 +88,7 @@ def test_cli_worker_and_dashboard_connect_over_tls(
         psycopg.connect(secure.superuser_url(), autocommit=True) as conn,
         Program(environ(verified), tmp_path / "worker.log", name="a"),
     ):
+        conn.execute("SET search_path = webhooks")
         subscribe(conn, endpoint_keyring, receiver.url)
         fencepost.run("publish", "invoice.paid", "--data", "{}")
         receiver.wait_for(1)

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from support import ROOT
-from support.host_app import run, tool
+from support.host_app import as_login, run, tool
 from support.manual import guide
 
 
@@ -38,15 +38,16 @@ def test_the_owner_restores_a_whole_dump_and_dumps_the_roles(guest, url, empty_u
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 
 
-def test_trigger_recipe_publishes_only_the_columns_that_it_names(db_url, login):
-    name, writer = login
+def test_trigger_recipe_publishes_only_the_columns_that_it_names(login, new_url):
+    name, _ = login
+    writer = as_login(new_url, name)
     (recipe,) = re.findall(r"```sql\n(CREATE FUNCTION.*?)```", guide("publishing"), re.DOTALL)
-    run(db_url, "CREATE TABLE bills (invoice int, amount text, card text DEFAULT 'private')")
-    run(db_url, f"GRANT INSERT ON bills TO {name}")
-    run(db_url, recipe)
+    run(new_url, "CREATE TABLE bills (invoice int, amount text, card text DEFAULT 'private')")
+    run(new_url, f"GRANT INSERT ON bills TO {name}")
+    run(new_url, recipe)
     run(writer, "INSERT INTO bills VALUES (1, 'a'), (NULL, 'b')")
     with pytest.raises(psycopg.errors.InvalidParameterValue, match="bytes, the limit is 262144"):
         run(writer, "INSERT INTO bills VALUES (3, 'c'), (4, repeat('x', 262144))")
     rows = [{"invoice": 1, "amount": "a"}, {"invoice": None, "amount": "b"}]
-    assert run(db_url, "SELECT to_jsonb(b) - 'card' FROM bills b ORDER BY amount") == rows
-    assert run(db_url, "SELECT payload FROM webhook_published") == rows
+    assert run(new_url, "SELECT to_jsonb(b) - 'card' FROM bills b ORDER BY amount") == rows
+    assert run(new_url, "SELECT payload FROM webhooks.webhook_published") == rows

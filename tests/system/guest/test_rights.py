@@ -105,12 +105,12 @@ def test_doctor_reports_a_backup_role_that_cannot_read_our_tables(
     assert trouble(guest, db_url) == []
 
 
-def test_migrate_suggests_a_separate_schema_when_table_names_collide(guest, empty_url):
+def test_migrate_suggests_another_schema_when_table_names_collide(guest, empty_url):
     run(empty_url, "CREATE TABLE webhook_events (id int); CREATE VIEW webhook_mail AS SELECT 1")
     before = rights(empty_url)
-    refusal = guest.command(empty_url, "migrate", status=1).stderr
+    refusal = guest.command(empty_url, "migrate", schema="public", status=1).stderr
     assert "webhook_events, webhook_mail" in refusal
-    assert "FENCEPOST_SCHEMA=webhooks" in refusal
+    assert "FENCEPOST_SCHEMA" in refusal
     assert rights(empty_url) == before
 
 

@@ -16,13 +16,14 @@ def test_uninstall_leaves_the_database_as_it_was_before_migrate(guest, start_ser
     url = start_server("shared").url()
     run(url, f"{INVOICES}; CREATE TABLE webhook_logs AS SELECT 7 AS id")
     without_us = dump(url)
-    guest.command(url, "migrate", schema="webhooks")
+    guest.command(url, "migrate", schema="other")
     with_one = dump(url)
+    guest.command(url, "migrate", "--another-installation", schema="public")
     guest.move_in(url)
 
     assert "The roles stay" in guest.command(url, "uninstall", "--yes").stdout
     assert dump(url) == with_one
-    guest.command(url, "uninstall", "--yes", schema="webhooks")
+    guest.command(url, "uninstall", "--yes")
     assert dump(url) == without_us
     assert run(url, ROLES) == []
 

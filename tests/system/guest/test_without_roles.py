@@ -98,7 +98,7 @@ def test_its_schema_is_the_usual_one_and_grants_our_roles_nothing(
     admin = server.superuser_url(database)
     run(admin, f"ALTER DATABASE {database} OWNER TO {name}")
     try:
-        guest.command(as_login(empty_url, name), "migrate", "--without-roles")
+        guest.command(as_login(empty_url, name), "migrate", "--without-roles", schema="public")
         granted = re.findall(r"^GRANT .* TO (\w+)", tool("pg_dump", "-s", admin), re.MULTILINE)
         assert set(granted) <= {"PUBLIC", name}
         own, usual = (tool("pg_dump", "-sOx", "--restrict-key=k", each) for each in (admin, db_url))

@@ -47,7 +47,7 @@ def test_acknowledged_events_are_delivered_after_the_disk_was_full(
 ) -> None:
     with EmbeddedServer(small_disk / "home", configuration=WAL) as server, Receiver() as receiver:
         url = server.url()
-        migrate(url)
+        migrate(url, "public")
         with psycopg.connect(server.superuser_url(), autocommit=True) as conn:
             subscribe(conn, endpoint_keyring, receiver.url)
         with (

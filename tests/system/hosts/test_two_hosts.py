@@ -104,7 +104,7 @@ def two(environ: Any, endpoint_keyring: Keyring, tmp_path: Path) -> Iterator[Two
             server = enter(EmbeddedServer(tmp_path / "server", configuration=parameters))
             script = Script()
             receiver = enter(Receiver(script, address=RECEIVER_ADDRESS))
-            migrate(server.url())
+            migrate(server.url(), "public")
             db = enter(psycopg.connect(server.superuser_url(), autocommit=True))
             url = f"postgresql://fencepost@{DATABASE_ADDRESS}/fencepost"
             admit(db, url)

@@ -76,7 +76,7 @@ def test_the_event_is_committed_and_rolled_back_with_the_invoice(name, up, run, 
     assert "invoices_amount_check" in refusal
     with psycopg.connect(url) as conn:
         invoices = conn.execute("SELECT id, amount FROM invoices").fetchall()
-        events = conn.execute("SELECT tenant, idempotency_key FROM webhook_events")
+        events = conn.execute("SELECT tenant, idempotency_key FROM webhooks.webhook_events")
         assert sorted(events) == sorted(("acme", f"created-{id_}") for id_, _ in invoices)
     assert [amount for _, amount in invoices] == [19] * (before + 1)
     sent = json.loads(receiver.wait_for(before + 1)[-1].body)

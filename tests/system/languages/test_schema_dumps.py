@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
-from fencepost.store.schema import migrate
 from support import host_app
 from support.manual import guide
 from support.toolchains import TOOLCHAINS, rails_database
@@ -35,14 +34,6 @@ def plain_server():
 
 
 @pytest.fixture
-def development(fresh_database):
-    """A database in which Fencepost has a schema of its own."""
-    with fresh_database("template0") as url:
-        migrate(url, "webhooks")
-        yield url
-
-
-@pytest.fixture
 def shell(run):
     """Type a ``console`` block, with the server's pg_dump and psql."""
     path = f"{packaged_bin_dir()}:{(os.environ | TOOLCHAINS)['PATH']}"
@@ -54,7 +45,7 @@ def shell(run):
 
 
 def test_rails_reads_events_rolls_them_back_and_truncates_them(
-    development, plain_server, shell, tmp_path
+    new_url, plain_server, shell, tmp_path
 ):
     settings, test, commands = blocks("Rails")
     url = host_app.as_login(plain_server.superuser_url("rails"), "shop")
@@ -63,12 +54,12 @@ def test_rails_reads_events_rolls_them_back_and_truncates_them(
     config = app / "config/application.rb"
     config.write_text(config.read_text().replace("# The guide's settings go here.", settings))
     databases = {
-        "development": rails_database(development),
+        "development": rails_database(new_url),
         "test": rails_database(url),
     }
     (app / "config/database.yml").write_text(json.dumps(databases))
     (app / "test/invoice_test.rb").write_text(test)
-    host_app.run(development, "CREATE TABLE invoices (id bigint PRIMARY KEY)")
+    host_app.run(new_url, "CREATE TABLE invoices (id bigint PRIMARY KEY)")
     published = "SELECT event_type FROM webhooks.webhook_published"
 
     assert "1 runs, 1 assertions, 0 failures" in shell(commands, app)
@@ -81,12 +72,12 @@ def test_rails_reads_events_rolls_them_back_and_truncates_them(
     assert host_app.run(url, published) == ["after"]
 
 
-def test_node_reads_events_and_rolls_them_back(db_url, plain_server, shell, copy_of):
+def test_node_reads_events_and_rolls_them_back(new_url, plain_server, shell, copy_of):
     test, commands = blocks("Node with dbmate")
     url = host_app.as_login(plain_server.superuser_url("node"), "shop")
     app = copy_of("tests/system/languages/dbmate")
     (app / "billing.test.js").write_text(test)
-    shell("node_modules/.bin/dbmate --no-dump-schema migrate", app, DATABASE_URL=db_url)
+    shell("node_modules/.bin/dbmate --no-dump-schema migrate", app, DATABASE_URL=new_url)
 
-    assert " pass 1\n" in shell(commands, app, DATABASE_URL=db_url, TEST_DATABASE_URL=url)
-    assert host_app.run(url, "SELECT id FROM webhook_published") == []
+    assert " pass 1\n" in shell(commands, app, DATABASE_URL=new_url, TEST_DATABASE_URL=url)
+    assert host_app.run(url, "SELECT id FROM webhooks.webhook_published") == []

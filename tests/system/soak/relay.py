@@ -195,7 +195,7 @@ def soak(count, seed, folder, *, report=lambda _: None):
     with ExitStack() as stack:
         (folder / "servers").mkdir(mode=0o711)
         ours = stack.enter_context(new_server(folder / "servers" / "fencepost", CONFIGURATION))
-        migrate(ours.url())
+        migrate(ours.url(), "public")
         url, receiver = stack.enter_context(flaky_receiver(folder, seed))
         run = Run(ours, environ_of(ours.url(), keys, endpoint_keys, folder))
         tenants = min(TENANTS, max(12, count // 100))

@@ -128,7 +128,7 @@ def soak(
     keys, endpoint_keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     with ExitStack() as stack:
         server = stack.enter_context(EmbeddedServer(folder / "home"))
-        migrate(server.url())
+        migrate(server.url(), "public")
         environ = environ_of(server.url(), keys, endpoint_keys, folder)
         flaky = stack.enter_context(flaky_receiver(folder, seed))
         payer = stack.enter_context(_payer(server, folder))

@@ -1,4 +1,4 @@
 export async function bill(client, id) {
   await client.query("INSERT INTO invoices VALUES ($1)", [id]);
-  await client.query("SELECT webhook_publish_json('invoice.created', $1)", [{ invoice: id }]);
+  await client.query("SELECT webhooks.webhook_publish_json('invoice.created', $1)", [{ invoice: id }]);
 }
