@@ -127,7 +127,8 @@ def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> T
     row = fetch_one(conn, as_dict, _SQL.read_failed_attempt, params)
     if row is None:
         return None
-    return TrailFailure(**row | {"message": mask_redirect_in_message(row["message"])})
+    row["message"] = mask_redirect_in_message(row["message"])
+    return TrailFailure(**row)
 
 
 def list_related_bulk_replay_ids(conn: Connection[Any], incident: Incident) -> list[UUID]:

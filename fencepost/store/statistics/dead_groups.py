@@ -104,9 +104,11 @@ def read_dead_letter_groups(
         is_complete_count = row.pop("is_all")
     ids = [row["sample_id"] for row in rows[:maximum]]
     samples = {
-        row.pop("id"): row | {"said": mask_redirect_in_message(row["said"])}
+        row.pop("id"): row
         for row in fetch_all(conn, as_dict, _SQL.read_dlq_group_samples, {"ids": ids})
     }
+    for sample in samples.values():
+        sample["said"] = mask_redirect_in_message(sample["said"])
     groups = [
         DeadGroup(**row, **samples[row["sample_id"]])
         for row in rows[:maximum]
