@@ -8,7 +8,7 @@ from markdown_tables import table
 from fencepost.settings import SETTING_DEFINITIONS
 from fencepost.settings.choices import REMEMBERED
 from fencepost.settings.table import SettingDefinition
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, OptionDefinition
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, OptionDefinition
 
 _SIGNATURE: Final = (
     "signature_scheme signature_header signature_algorithm signature_encoding signature_prefix"
@@ -16,7 +16,7 @@ _SIGNATURE: Final = (
 )
 _SETTINGS_BY_HEADING: Final = {
     "Required": "database_url keys endpoint_keys secret_key",
-    "Recommended": "environment schema retry_statuses",
+    "Recommended": "environment schema",
     "Dashboard": "bind dashboard_url trusted_hosts proxy_hops keepalive_seconds"
     " dashboard_processes notice",
     "E-mail": "smtp_url mail_from alert_emails",
@@ -91,7 +91,7 @@ def _require_each_once(placed: list[str], names: Collection[str]) -> None:
 def _describe(option: OptionDefinition) -> str:
     default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
     sentences = [option.help, f"It takes {option.kind.valid_values_text}."]
-    if default not in (None, ""):
+    if default not in (None, "") and option.name not in SCHEDULE_FIELDS:  # a table has those
         default_text = default if isinstance(default, str) else str(default).lower()
         sentences.append(f"The default is `{default_text.removesuffix('.0')}`.")
     if option.has_setting:

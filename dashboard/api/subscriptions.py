@@ -31,7 +31,6 @@ from fencepost.shapes import convert
 from fencepost.store.configuration import secrets, subscriptions
 from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.defaults import edit_warnings
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.subscriptions.urls import url_warnings
 
@@ -119,7 +118,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
     """Update the given fields. Null resets a field to its default."""
     id_ = parse_path_id(subscription_id, "subscription")
     sub = ops.subscriptions.edit_subscription(ctx, id_, body)
-    return _subscription_response(sub, *edit_warnings(body, sub.options))
+    return _subscription_response(sub)
 
 
 @blueprint.delete("/subscriptions/<subscription_id>")
@@ -206,7 +205,7 @@ def test_subscription(
     return {"id": str(event_id), "duplicate": False}, 202
 
 
-def _subscription_response(sub: Subscription, *more_warnings: str) -> shapes.Subscription:
+def _subscription_response(sub: Subscription) -> shapes.Subscription:
     url = endpoint_url_if_admin(sub.id)
     healths = ops.health.read_health_ignoring_db_errors(ctx, [sub])
     document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
@@ -214,4 +213,4 @@ def _subscription_response(sub: Subscription, *more_warnings: str) -> shapes.Sub
         paused = ops.pauses.count_paused_by_subscription(ctx, sub)
         document["waiting"] = convert.waiting_deliveries_json(paused)
     typos = unknown_event_type_warnings(ctx.conn, sub.event_types).values()
-    return {**document, "warnings": [*typos, *url_warnings(url), *more_warnings]}
+    return {**document, "warnings": [*typos, *url_warnings(url)]}

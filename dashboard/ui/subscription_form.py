@@ -183,6 +183,8 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
         # Set False explicitly for the unchecked box, or the installation's default would apply.
         fields["standard_signature"] = False
     _check_retry_preset(fields)
+    if fields.get("retry_preset", "") is None:  # "no preset" means the attempts that the form shows
+        fields["max_attempts"] = field_text_to_api_value("max_attempts", submitted["max_attempts"])
     # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
     if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
         fields["tenant"] = tenant

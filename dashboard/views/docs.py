@@ -37,6 +37,7 @@ from fencepost.dashboard.ui.picker import (
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
 from fencepost.health.notices import MAX_RECIPIENT_ENDPOINTS, EndpointNotice
+from fencepost.models import Subscription
 from fencepost.resources import resource_path
 from fencepost.store.configuration.event_types import get_event_type, get_event_types_by_name
 from fencepost.store.configuration.subscriptions import list_subscriptions
@@ -99,12 +100,12 @@ def index() -> Response:
 
 
 def _delivery_settings_to_document() -> tuple[
-    list[signing.SignatureFormat], dict[str | None, Sequence[int]], Sequence[str]
+    list[signing.SignatureFormat], dict[str | None, frozenset[int]], Sequence[str]
 ]:
     """Return the signature formats, retry presets and header templates to document for the user.
 
     They cover what the customer uses or can choose. The most used signature format is first.
-    Each preset comes with its most used ``retry_statuses``.
+    Each preset comes with the statuses that most of its subscriptions retry.
     """
     conventions = process_services().settings.conventions
     header_templates: Sequence[str] = conventions.header_templates
@@ -118,8 +119,8 @@ def _delivery_settings_to_document() -> tuple[
         signing.signature_format_from_fields(conventions.fill_signature_defaults(each))
         for each in scheme_fields
     ]
-    presets: dict[str | None, Sequence[int]] = {
-        conventions.retry_preset: conventions.retry_statuses
+    presets: dict[str | None, frozenset[int]] = {
+        conventions.retry_preset: retry.DEFAULT_RETRY_STATUSES
     }
     if "actor" in g and g.actor.tenant:
         subscriptions = list_subscriptions(
@@ -130,12 +131,17 @@ def _delivery_settings_to_document() -> tuple[
         )
         for preset in {one.retry_preset for one in subscriptions}:
             presets[preset] = mode(
-                one.retry_statuses for one in subscriptions if one.retry_preset == preset
+                _retried_statuses(one) for one in subscriptions if one.retry_preset == preset
             )
         if subscriptions:
             header_templates = mode(one.header_templates for one in subscriptions)
     _, *others = dict.fromkeys(replace(one, with_standard=False) for one in signatures)
     return [signatures[0], *others], presets, header_templates
+
+
+def _retried_statuses(sub: Subscription) -> frozenset[int]:
+    statuses = retry.DEFAULT_RETRY_STATUSES.union(sub.retry_statuses)
+    return statuses.difference(sub.no_retry_statuses, sub.success_statuses)
 
 
 def _list_customer_routes() -> list[str]:

@@ -49,7 +49,7 @@ from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import Whose
-from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
+from fencepost.deliveries.retry import RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
@@ -361,20 +361,18 @@ class RetrySchedule:
 
 def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
     """Compute the retry schedule, assuming the receiver never asks for a longer wait."""
-    policy = RetryPolicy(
-        max_attempts=subscription.max_attempts,
-        base=timedelta(seconds=subscription.backoff_base_seconds),
-        cap=timedelta(seconds=subscription.backoff_cap_seconds),
-        preset=subscription.retry_preset,
-    )
-    horizon = RETRY_PRESETS[policy.preset].horizon if policy.preset else None
+    policy = RetryPolicy.of(subscription, subscription.max_attempts)
+    horizon = policy.horizon
     attempts = [RetryScheduleEntry(1, None, timedelta(0))]
-    at = timedelta(0)
+    at = earliest = timedelta(0)
     for number in range(2, policy.max_attempts + 1):
+        if horizon is not None and earliest >= horizon:
+            break
         step = policy.delay_before_jitter(number - 1)
+        earliest += step * policy.jitter_range[0]
         at += step * policy.jitter_range[1]
         attempts.append(RetryScheduleEntry(number, step, at))
-    ends_after = at if horizon is None else min(at, horizon)
+    ends_after = horizon or at
     return RetrySchedule(
         attempts[:_MAX_SCHEDULE_ATTEMPTS_SHOWN],
         max(0, len(attempts) - _MAX_SCHEDULE_ATTEMPTS_SHOWN),

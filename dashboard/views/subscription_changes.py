@@ -18,7 +18,6 @@ from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
 from fencepost.dashboard.ui.confirming import read_shown
 from fencepost.dashboard.ui.exchange import prepare_body_for_display
-from fencepost.dashboard.ui.flashes import flash_warning
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.dashboard.views.subscriptions import blueprint
@@ -34,7 +33,6 @@ from fencepost.store.rows import read_database_time
 from fencepost.store.sending.bodies import ExpressionTrialResult
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.defaults import edit_warnings
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.urls import url_warnings
 
@@ -225,13 +223,9 @@ def save_changes(subscription_id: str) -> BaseResponse:
         return _preview_filter_and_transform(subscriptions.get_subscription(ctx.conn, id_))
     try:
         fields = form.read_changed_fields(subscriptions.get_subscription(ctx.conn, id_))
-        saved = ops.subscriptions.edit_subscription(
-            ctx, id_, fields, review=_reject_unknown_types_once
-        )
+        ops.subscriptions.edit_subscription(ctx, id_, fields, review=_reject_unknown_types_once)
     except InvalidInputError as error:
         return _render_subscription_form(subscriptions.get_subscription(ctx.conn, id_), fault=error)
-    for warning in edit_warnings(fields, saved.options):
-        flash_warning(warning, tenant=g.actor.tenant)
     tab = None if is_portal_request() else "settings"
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 

@@ -12,7 +12,5 @@ labels:
 configMapGenerator:
   - name: fencepost
     literals:
-      # New subscriptions also retry the answers that a customer's proxy gives during a deploy.
-      - FENCEPOST_RETRY_STATUSES=301,302,303,307,308,401,403,404,405
       - FENCEPOST_LOG_FORMAT=json
       - FENCEPOST_TRUSTED_HOSTS=fencepost

@@ -94,7 +94,7 @@ def running_customer_servers(
         f"{name}-{n}": f"{scheme}://{address}:{port}/webhooks"
         for n, address in enumerate(addresses)
     }
-    subscribe_tenants(db, urls, backoff_base_seconds=1)
+    subscribe_tenants(db, urls, max_attempts=5, backoff_base_seconds=1)
     idle = traffic.idle_seconds
     config = {
         "port": port,

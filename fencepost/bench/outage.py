@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -32,7 +32,6 @@ from fencepost.bench.plan import DEFAULT_EVENTS_PER_SECOND, BenchmarkPlan
 from fencepost.bench.receivers import RecordingReceiver, recording_receiver
 from fencepost.bench.responder import FAILURE_RESPONSE_HEAD
 from fencepost.bench.results import LatencyPercentiles
-from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_value
 
@@ -80,7 +79,7 @@ def measure_outage(
     """Run a scenario on a database of its own, and verify the data."""
     measures: dict[str, Callable[[BenchmarkDatabase, BenchmarkPlan], Figures]] = {
         "dead": _measure_dead,
-        "not-found": _measure_not_found,
+        "not-found": partial(_measure_dead, failure_head=_NOT_FOUND_HEAD),
         "back": _measure_back,
         "crowd": _measure_crowd,
         "hanging": partial(_measure_crowd, hangs=True),
@@ -90,12 +89,6 @@ def measure_outage(
         figures = measures[scenario](db, plan)
         db.run_fencepost_cli("verify", "--all")
     return figures
-
-
-def _measure_not_found(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
-    """Measure a dead endpoint that answers 404, under the guides' setting."""
-    setting = {"FENCEPOST_RETRY_STATUSES": ",".join(map(str, ENDPOINT_STATUSES))}
-    return _measure_dead(replace(db, environ={**db.environ, **setting}), plan, _NOT_FOUND_HEAD)
 
 
 def _measure_dead(

@@ -56,8 +56,7 @@ from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
-from fencepost.subscriptions.defaults import edit_warnings
-from fencepost.subscriptions.options import SubscriptionOptions
+from fencepost.subscriptions.options import THREE_DAYS, SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.subscriptions.urls import url_warnings
 from fencepost.text import format_count_with_noun, format_timestamp
@@ -198,8 +197,7 @@ def edit(
             db, old.id, fields, merge=merge, review=warn_of_bad_new_expressions
         )
         is_same = all(before) and before == (sub, _read_secrets(db, sub))
-        warnings = edit_warnings(fields, sub.options)
-        json_object = _subscription_as_json(db, sub, *warnings) if as_json else {}
+        json_object = _subscription_as_json(db, sub) if as_json else {}
     if as_json:
         print_json(json_object)
     else:
@@ -208,7 +206,7 @@ def edit(
         print_to_stderr(
             "The receiver needs the new key: see `fencepost subscription reveal-secret`."
         )
-    _print_warnings([*url_warnings(fields.get("url")), *warnings])
+    _print_warnings(url_warnings(fields.get("url")))
     _warn_certificate_expiry([sub])
 
 
@@ -329,15 +327,13 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
             )
 
 
-def _subscription_as_json(
-    db: Session, sub: Subscription, *more_warnings: str
-) -> Mapping[str, object]:
+def _subscription_as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
     from fencepost.shapes.convert import subscription_json
 
     diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     typos = unknown_event_type_warnings(db.conn, sub.event_types).values()
-    warnings = [*typos, *url_warnings(_unmasked_url(db, sub.id)), *more_warnings]
+    warnings = [*typos, *url_warnings(_unmasked_url(db, sub.id))]
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": warnings}
 
 
@@ -447,7 +443,7 @@ def _fields_as_shown_in_terminal(sub: Subscription, public_keys: list[str]) -> d
         "certificate_expires_at": sub.certificate_expires_at,
         "public_key": public_keys or None,
     }
-    if sub.retry_preset:
+    if sub.retry_preset not in (None, THREE_DAYS):
         for name in ("backoff_base_seconds", "backoff_cap_seconds"):
             facts[name] = f"{getattr(sub, name):g} (ignored: the preset has its own delays)"
     return facts

@@ -8,7 +8,7 @@ from datetime import timedelta
 from random import Random
 from typing import Final
 
-from fencepost.deliveries.retry import DEFAULT_MAX_ATTEMPTS, RETRY_PRESETS, RetryPolicy
+from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 
 EXPIRIES_UNTIL_SUSPECT: Final = 2
 """After this many expired leases in a row, a delivery is claimed in a group of suspects."""
@@ -20,6 +20,9 @@ MAX_SUSPECTS_PER_CLAIM: Final = 2 ** (EXPIRIES_UNTIL_CLAIMED_ALONE - EXPIRIES_UN
 
 MAX_CRASHES_BEFORE_BACKOFF: Final = 5
 """For up to this many worker crashes in a row, a delivery is retried without delay."""
+
+MIN_STEPS_AFTER_CRASHES: Final = 5
+"""Further crashes get at least this many delays, however few attempts the delivery has."""
 
 MAX_EXPIRIES_BEFORE_BACKOFF: Final = 20
 """For up to this many expired leases in a row, crash or not, a delivery is retried at once."""
@@ -33,7 +36,7 @@ def backoff_after_lease_expiry(
     ``expiries`` counts the leases that expired since its last outcome, and ``crashes`` those whose
     workers never reported back. Beyond ``MAX_CRASHES_BEFORE_BACKOFF`` or
     ``MAX_EXPIRIES_BEFORE_BACKOFF``, the waits follow the retry schedule from its start. Only
-    crashes can exhaust the schedule, and never in fewer steps than a default schedule has.
+    crashes can exhaust the schedule, and never in fewer than ``MIN_STEPS_AFTER_CRASHES``.
     """
     if _is_retry_schedule_used_up(policy, crashes - MAX_CRASHES_BEFORE_BACKOFF):
         return None
@@ -43,12 +46,12 @@ def backoff_after_lease_expiry(
 
 def _is_retry_schedule_used_up(policy: RetryPolicy, step: int) -> bool:
     """Return whether the retry schedule is used up, by its planned delays, not by elapsed time."""
-    if step > max(policy.max_attempts, DEFAULT_MAX_ATTEMPTS):
+    attempts = policy.max_attempts
+    if policy.preset is not None:  # short delays give it more attempts, but no more crashes
+        attempts = min(attempts, RETRY_PRESETS[policy.preset].max_attempts)
+    if step > max(attempts, MIN_STEPS_AFTER_CRASHES):
         return True
-    horizon = None if policy.preset is None else RETRY_PRESETS[policy.preset].horizon
-    if horizon is None:
+    if policy.horizon is None:
         return False
-    return (
-        sum(map(policy.delay_before_jitter, range(1, step)), timedelta()) * policy.jitter_range[0]
-        > horizon
-    )
+    planned = sum(map(policy.delay_before_jitter, range(1, step)), timedelta())
+    return planned * policy.jitter_range[0] > policy.horizon

@@ -8,10 +8,10 @@ from enum import StrEnum
 from http import HTTPStatus
 from random import Random
 from types import MappingProxyType
-from typing import Final
+from typing import Final, Self
 
 from fencepost.models import AttemptResult, ErrorClass
-from fencepost.subscriptions.options import SendingOptions, follows_endpoint_health
+from fencepost.subscriptions.options import THREE_DAYS, SendingOptions
 from fencepost.text import mask_url
 
 DEFAULT_MAX_ATTEMPTS: Final = SendingOptions().max_attempts
@@ -20,9 +20,9 @@ DEFAULT_BACKOFF_CAP: Final = timedelta(seconds=SendingOptions().backoff_cap_seco
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
 MAX_LOCAL_ERROR_DELAY: Final = timedelta(seconds=100)  # after a failure on our side
 SUCCESS_STATUSES: Final = frozenset(range(200, 300))
-DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
 ENDPOINT_STATUSES: Final = (301, 302, 303, 307, 308, 401, 403, 404, 405)
 """Answers that mostly come from a proxy or a wrong setting, and say nothing about the event."""
+DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *ENDPOINT_STATUSES, *range(500, 600)})
 # A request with one of these errors cannot be sent, and a retry would fail in the same way.
 _NEVER_SENDABLE_ERRORS: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
 MAX_ERROR_TEXT_LENGTH: Final = 500
@@ -87,7 +87,7 @@ RETRY_PRESETS: Final[Mapping[str, RetryPreset]] = MappingProxyType(
             retries_all_but_gone=True,
         ),
         # This preset always reaches its 72-hour limit before it uses all 24 attempts.
-        "three-days": RetryPreset(
+        THREE_DAYS: RetryPreset(
             max_attempts=24,
             delays=_doubling_delays(timedelta(seconds=15), timedelta(hours=12)),
             horizon=timedelta(hours=72),
@@ -103,7 +103,19 @@ class RetryPolicy:
     max_attempts: int = DEFAULT_MAX_ATTEMPTS
     base: timedelta = DEFAULT_BACKOFF_BASE
     cap: timedelta = DEFAULT_BACKOFF_CAP
-    preset: str | None = None  # a key of PRESETS, whose delays replace the exponential backoff
+    preset: str | None = None  # a key of RETRY_PRESETS; under three-days, base and cap still apply
+
+    @classmethod
+    def of(cls, options: SendingOptions, max_attempts: int) -> Self:
+        """Return a subscription's schedule, for a delivery that has this many attempts."""
+        base = timedelta(seconds=options.backoff_base_seconds)
+        cap = timedelta(seconds=options.backoff_cap_seconds)
+        return cls(max_attempts, base, cap, options.retry_preset)
+
+    @property
+    def horizon(self) -> timedelta | None:
+        """The time from the first attempt to the last, unless only the attempts are limited."""
+        return None if self.preset is None else RETRY_PRESETS[self.preset].horizon
 
     def delay_with_jitter(self, attempt_of_budget: int, random: Random) -> timedelta:
         """Return the delay after a failed attempt, with jitter."""
@@ -118,7 +130,7 @@ class RetryPolicy:
         """Return the delay after a failed attempt, before jitter."""
         if attempt_of_budget < 1:
             raise ValueError("attempts are counted from 1")
-        if self.preset is not None:
+        if self.preset not in (None, THREE_DAYS):
             delays = RETRY_PRESETS[self.preset].delays
             return delays[min(attempt_of_budget, len(delays)) - 1]
         # Check the exponent first, because 2 ** 999 would overflow a timedelta.
@@ -142,12 +154,22 @@ class RetryPolicy:
         if attempt_of_budget >= self.max_attempts:
             return None
         wait = self.delay_with_jitter(attempt_of_budget, random)
-        horizon = None if self.preset is None else RETRY_PRESETS[self.preset].horizon
-        if horizon is not None:
-            if now >= first_attempt_at + horizon:
+        if self.horizon is not None:
+            time_left = first_attempt_at + self.horizon - now
+            if time_left <= timedelta(0):
                 return None
-            wait = min(wait, first_attempt_at + horizon - now)
+            wait = min(max(wait, self._delay_to_last(attempt_of_budget, time_left)), time_left)
         return max(wait, floor or timedelta(0))
+
+    def _delay_to_last(self, attempt_of_budget: int, time_left: timedelta) -> timedelta:
+        """Spread the second half of the attempts evenly, if they could run out before the horizon.
+
+        So delays of a second last three days too, without a quarter of a million requests.
+        """
+        attempts_left = self.max_attempts - attempt_of_budget
+        even_delay = time_left / attempts_left
+        could_run_out = even_delay > self.cap * self.jitter_range[0]
+        return even_delay if could_run_out and attempts_left <= attempt_of_budget else timedelta(0)
 
 
 def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
@@ -228,18 +250,6 @@ class SuccessCriteria:
         if self.says_failed and reply.status in SUCCESS_STATUSES and self.says_failed(reply.body):
             return "its body reports a failure"
         return None
-
-
-def further_retry_statuses(options: SendingOptions, event_type: str) -> Collection[int]:
-    """Return those of a subscription's ``retry_statuses`` that apply to an event.
-
-    A working endpoint may well answer 404 to a notice, which it never asked for.
-    """
-    if follows_endpoint_health(options.retry_preset) and event_type.startswith(
-        "fencepost.endpoint."
-    ):
-        return set(options.retry_statuses).difference(ENDPOINT_STATUSES)
-    return options.retry_statuses
 
 
 def classify_attempt_result(

@@ -119,7 +119,8 @@ def _generate_past_events(
 
 def _retry_policy(endpoint: DemoEndpoint) -> RetryPolicy:
     if preset := endpoint.retry_preset:
-        return RetryPolicy(max_attempts=RETRY_PRESETS[preset].max_attempts, preset=preset)
+        named = RETRY_PRESETS[preset]
+        return RetryPolicy(named.max_attempts, named.delays[0], named.delays[-1], preset)
     return _RETRY_POLICY
 
 

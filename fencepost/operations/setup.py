@@ -17,7 +17,6 @@ from urllib.parse import quote
 from psycopg import Connection
 from psycopg.conninfo import conninfo_to_dict
 
-from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.errors import ConflictError, DatabaseUnavailableError, SettingsError
 from fencepost.local import readiness, units
 from fencepost.operations import environments, release
@@ -86,7 +85,7 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
         if lacking and is_installed and store.has_keys_in_use(conn, schema):
             raise ConflictError(_explain_missing_keys(schema, lacking))
         is_joining = is_installed and not (host.has_file("database-url") and _has_configuration())
-        wanted = _choose_settings(choices, configured, named, is_installed=is_installed)
+        wanted = _choose_settings(choices, configured, named)
         new = {name: text for name, text in wanted.items() if text and name not in configured}
         settings = _check_settings(new, choices.owner_url, say)
         environments.require_name(settings)
@@ -165,7 +164,7 @@ def _has_configuration() -> bool:
 
 
 def _choose_settings(
-    choices: Choices, configured: dict[str, str], schema: str | None, *, is_installed: bool
+    choices: Choices, configured: dict[str, str], schema: str | None
 ) -> dict[str, str | None]:
     wanted = {"FENCEPOST_SCHEMA": schema, "FENCEPOST_ENVIRONMENT": choices.environment}
     environment = configured.get("FENCEPOST_ENVIRONMENT")
@@ -173,9 +172,6 @@ def _choose_settings(
     if not (environment or choices.environment):
         advice = environments.advise_on_name(choices.owner_url, schema)
         wanted["FENCEPOST_ENVIRONMENT"] = choices.ask_environment(advice)
-    # An installation that runs here already keeps its behaviour.
-    if not (is_installed and host.has_file("database-url")):
-        wanted["FENCEPOST_RETRY_STATUSES"] = ",".join(map(str, ENDPOINT_STATUSES))
     return wanted
 
 

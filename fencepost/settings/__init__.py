@@ -413,13 +413,6 @@ class Settings:
         " which retries every failing status except 410",
         default=DEFAULT_CONVENTIONS.retry_preset,
     )
-    retry_statuses: tuple[int, ...] = declare_setting(
-        read.parse_failure_statuses,
-        "[Further statuses](subscriptions.md#which-failures-are-retried) that new subscriptions"
-        " retry. We recommend `301,302,303,307,308,401,403,404,405`",
-        default="",
-        shown="none",
-    )
     public_url: str = declare_setting(
         read.parse_base_url,
         "The address at which customers reach the portal, without `/portal`",
@@ -810,7 +803,6 @@ def _build_webhook_header_settings(get: Callable[[str], Any]) -> InstallationCon
         get("header_templates") or (),
         get("off_when_gone"),
         get("http_method"),
-        get("retry_statuses") or (),
     )
 
 

@@ -39,7 +39,7 @@ _OF_WORKERS: Final = (
 )  # fmt: skip
 _OF_ALL: Final = (
     "header_prefix", "event_type_header", "user_agent",
-    "retry_preset", "retry_statuses", "off_when_gone", "http_method", "header_templates",
+    "retry_preset", "off_when_gone", "http_method", "header_templates",
     *SIGNATURE_OPTION_NAMES,
     "max_batch_bytes", "tenant_max_endpoints", "tenant_replays_per_hour",
 )  # fmt: skip

@@ -21,7 +21,7 @@ _FILE_VARIABLE_SUFFIX: Final = "_FILE"
 # Variables that `fencepost listen` reads. They are not settings, but cause no warning.
 _API_CLIENT_ENV_VARS: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})
 # An upgraded file may still have these, where any other unknown name stops the program.
-_FORMER_SETTINGS: Final = ("FENCEPOST_ENDPOINT_NOTICES",)
+_FORMER_SETTINGS: Final = ("FENCEPOST_ENDPOINT_NOTICES", "FENCEPOST_RETRY_STATUSES")
 _UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _CONFIG_LINE_PATTERN: Final = re.compile(
     r"""(?:export\s+)?(?P<name>\w+)\s*=

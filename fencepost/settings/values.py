@@ -15,7 +15,6 @@ from fencepost.encryption.keyring import ParsedKeySetting
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import IpNetwork
-from fencepost.subscriptions.options import FAILURE_STATUS, MAX_HTTP_STATUSES_PER_OPTION
 from fencepost.text import bracket_if_ipv6, check_email_address
 
 _HOST_PATTERN: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
@@ -165,15 +164,6 @@ def parse_host_names(text: str) -> tuple[str, ...]:
         if not _is_valid_host(name):
             raise ValueError(f"{name!r} is not a host name (a port does not belong here)")
     return names
-
-
-def parse_failure_statuses(text: str) -> tuple[int, ...]:
-    """Parse comma-separated HTTP statuses of failures."""
-    parse = integer_parser(int(FAILURE_STATUS.lowest), int(FAILURE_STATUS.highest))
-    statuses = {parse(part.strip()) for part in text.split(",")} if text else set()
-    if len(statuses) > MAX_HTTP_STATUSES_PER_OPTION:
-        raise ValueError(f"must have at most {MAX_HTTP_STATUSES_PER_OPTION} statuses")
-    return tuple(sorted(statuses))
 
 
 def parse_networks(text: str) -> tuple[IpNetwork, ...]:

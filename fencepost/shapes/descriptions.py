@@ -187,7 +187,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
     "x": "the public key, in base64url",
     "Attempt.url": "the URL that was called, masked",
     "DeadTraits.max_attempts": "at most this many attempts",
-    "Delivery.max_attempts": "attempts before it is a dead letter",
+    "Delivery.max_attempts": "the most attempts before it is a dead letter",
     "DeliveryTraits.state": "the states to include",
     "DiscardDraft.filter": "the deliveries to act on",
     "Explanation.state": "where it stands",

@@ -57,7 +57,7 @@ type CustomHeaders = Annotated[
     dict[HeaderName, Annotated[str, Meta(pattern=headers.HEADER_VALUE_PATTERN)]],
     Meta(max_length=headers.MAX_CUSTOM_HEADERS),
 ]
-_UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
+_UNLESS_PRESET = Meta(description="ignored under `standard-webhooks`, which has its own delays")
 type Seconds = Annotated[float, _rules("backoff_base_seconds")]
 type FailureStatus = Annotated[int, Meta(**options.FAILURE_STATUS.constraints)]
 type SuccessStatus = Annotated[int, Meta(**options.SUCCESS_STATUS.constraints)]
@@ -177,15 +177,15 @@ class Terms(Limits, Expressions, total=False):
         CustomHeaders | None,
         Meta(description="added to every request; masked values stay unchanged"),
     ]
-    max_attempts: Annotated[int, _rules("max_attempts")] | None
+    max_attempts: Annotated[
+        Annotated[int, _rules("max_attempts")] | None,
+        Meta(description="give up after this many attempts, instead of after three days"),
+    ]
     backoff_base_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     backoff_cap_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     retry_preset: Annotated[
         Annotated[str, _rules("retry_preset")] | None,
-        Meta(
-            description="null removes a preset; a new, unordered subscription without back-off"
-            " settings gets the installation's"
-        ),
+        Meta(description="by default the installation's; none if `max_attempts` is set"),
     ]
     retry_statuses: Annotated[Statuses | None, Meta(description="additional statuses to retry")]
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]

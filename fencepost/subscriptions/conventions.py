@@ -45,7 +45,6 @@ class InstallationConventions:
     header_templates: tuple[str, ...] = ()
     off_when_gone: bool = False
     http_method: str = "POST"
-    retry_statuses: tuple[int, ...] = ()
 
     @property
     def has_custom_header_prefix(self) -> bool:

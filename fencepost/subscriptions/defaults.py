@@ -2,7 +2,7 @@
 
 ``OptionDefinition.has_setting`` declares them. Adding, editing, the form, ``apply`` and ``export``
 all ask this module. A signature's options depend on its scheme, so they go together, through
-``InstallationConventions.fill_signature_defaults``.
+``InstallationConventions.fill_signature_defaults``. So do those of retries, through ``schedules``.
 """
 
 from collections.abc import Collection, Mapping
@@ -10,45 +10,34 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 from fencepost.events import TENANT_WILDCARD, is_own_type
-from fencepost.subscriptions import chat, signing, templates
+from fencepost.subscriptions import chat, schedules, signing, templates
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
     DEFAULT_HEADER_PREFIX,
     DEFAULT_SIGNATURE_HEADER,
     InstallationConventions,
 )
-from fencepost.subscriptions.options import (
-    BACKOFF_FIELDS,
-    OPTIONS_BY_NAME,
-    SubscriptionOptions,
-    follows_endpoint_health,
-)
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, SubscriptionOptions
 
 _OPTIONS: Final = {
     name: option
     for name, option in OPTIONS_BY_NAME.items()
-    if option.has_setting and name not in signing.SIGNATURE_OPTION_NAMES
+    if option.has_setting and name not in {*signing.SIGNATURE_OPTION_NAMES, *SCHEDULE_FIELDS}
 }
 
 
 def for_new(fields: Mapping[str, Any], conventions: InstallationConventions) -> dict[str, Any]:
     """Return the defaults of a subscription with these fields, which need not be valid yet."""
     is_service = _is_chat(fields) or _is_alert(fields)
-    defaults = {}
-    for name, option in _OPTIONS.items():
-        is_exempt = any(map(fields.get, option.unless)) or (is_service and option.not_for_chat)
-        defaults[name] = option.default if is_exempt else getattr(conventions, name)
-    preset = fields.get("retry_preset", defaults["retry_preset"])
-    statuses = defaults["retry_statuses"] if follows_endpoint_health(preset) else ()
-    defaults["retry_statuses"] = tuple(each for each in statuses if not _names_status(fields, each))
-    return defaults
+    return {
+        name: option.default if is_service and option.not_for_chat else getattr(conventions, name)
+        for name, option in _OPTIONS.items()
+    }
 
 
 def for_form(conventions: InstallationConventions) -> dict[str, Any]:
-    """Return what an empty form shows. A default that other inputs can cancel stays blank."""
-    defaults = for_new({}, conventions)
-    shown = {name: value for name, value in defaults.items() if not _OPTIONS[name].unless}
-    return {**conventions.signature, **shown}
+    """Return what an empty form shows. The preset stays blank, because attempts replace it."""
+    return {**conventions.signature, **for_new({}, conventions)}
 
 
 def fill(
@@ -64,35 +53,11 @@ def fill(
         option = _OPTIONS[name]
         if name in fields:
             wants_default = option.asks_for_default(fields[name])
-        elif old and name == "retry_statuses":
-            wants_default = _has_default_statuses(old, conventions)
         else:
             wants_default = old is None or (becomes_chat and option.not_for_chat)
         if wants_default:
             filled[name] = default
-    return filled
-
-
-def edit_warnings(fields: Mapping[str, Any], saved: SubscriptionOptions) -> list[str]:
-    """Warn of what an edit of ``fields`` means for a retry preset that it does not name.
-
-    ``ordered`` keeps it: dropping it would dead-letter events that have days of retries left.
-    """
-    if "retry_preset" in fields:
-        return []
-    if saved.retry_preset and fields.get("ordered"):
-        warning = (
-            f"The retry preset {saved.retry_preset} still applies, so one failing event can hold up"
-            " all later ones for days. Clear the preset to dead-letter such an event sooner."
-        )
-        return [warning]
-    if not saved.retry_preset and any(map(fields.get, BACKOFF_FIELDS)):
-        warning = (
-            "A subscription with its own attempts or delays has no retry preset. An event is now a"
-            f" dead letter after attempt {saved.max_attempts}."
-        )
-        return [warning]
-    return []
+    return filled | schedules.resolve(fields, conventions.retry_preset, old)
 
 
 def keep_stored(
@@ -105,20 +70,12 @@ def keep_stored(
     kept = {}
     for name, option in _OPTIONS.items():
         is_set = getattr(conventions, name) != getattr(DEFAULT_CONVENTIONS, name)
-        is_exempt = any(map(fields.get, option.unless)) or (
-            _is_chat(fields) and option.not_for_chat
-        )
-        # An entry that has dropped its own schedule gets the default preset.
-        was_exempt = getattr(old, name) is None and any(
-            getattr(old, other) != OPTIONS_BY_NAME[other].default for other in option.unless
-        )
-        if is_set and not is_exempt and not was_exempt:
+        if is_set and not (option.not_for_chat and _is_chat(fields)):
             kept[name] = getattr(old, name)
-    # Kept statuses stand in for the setting, so that they too yield to the entry's other options.
-    statuses = kept.pop("retry_statuses", None)
-    keeps_statuses = statuses is not None and "retry_statuses" not in fields
-    if keeps_statuses and not _has_default_statuses(old, conventions):
-        conventions = replace(conventions, retry_statuses=tuple(old.retry_statuses))
+    is_preset_set = conventions.retry_preset != DEFAULT_CONVENTIONS.retry_preset
+    had_only_preset = schedules.asked_for(old).keys() == {"retry_preset"}
+    if is_preset_set and had_only_preset and fields.keys().isdisjoint(SCHEDULE_FIELDS):
+        kept["retry_preset"] = old.retry_preset
     if _keeps_signature(fields, conventions, old):
         signature = {
             name: getattr(old, name) for name in _signature_to_keep(fields, conventions, old)
@@ -159,11 +116,14 @@ def to_spell_out(
     ``conventions`` is None for another installation, whose settings are not known.
     """
     values = {name: getattr(sub, name) for name in _OPTIONS}
+    schedule = schedules.asked_for(sub)
     if conventions is None:
-        return _whole_signature(sub) | values
+        return _whole_signature(sub) | schedule | values
+    if sub.retry_preset == conventions.retry_preset == DEFAULT_CONVENTIONS.retry_preset:
+        schedule.pop("retry_preset", None)
     here = for_new({**fields, **values}, conventions)
     built_in = for_new(fields, DEFAULT_CONVENTIONS)
-    needed = {
+    needed = schedule | {
         name: value for name, value in values.items() if not value == here[name] == built_in[name]
     }
     for signature in ({}, {"signature_scheme": sub.signature_scheme}):
@@ -182,17 +142,6 @@ def _whole_signature(sub: SubscriptionOptions) -> dict[str, Any]:
     if sub.signature_format.header == DEFAULT_SIGNATURE_HEADER:  # or a prefix would rename it
         fields["signature_header"] = DEFAULT_SIGNATURE_HEADER
     return fields
-
-
-def _has_default_statuses(sub: SubscriptionOptions, conventions: InstallationConventions) -> bool:
-    """Return whether ``retry_statuses`` is the default, which follows changes of other options."""
-    fields = {name: getattr(sub, name) for name in OPTIONS_BY_NAME}
-    return set(sub.retry_statuses) == set(for_new(fields, conventions)["retry_statuses"])
-
-
-def _names_status(fields: Mapping[str, Any], status: int) -> bool:
-    lists = (fields.get("no_retry_statuses"), fields.get("success_statuses"))
-    return any(isinstance(each, list | tuple) and status in each for each in lists)
 
 
 def _is_chat(fields: Mapping[str, Any]) -> bool:

@@ -31,6 +31,9 @@ MIN_ATTEMPT_DEADLINE_SECONDS: Final = 0.1
 MAX_ATTEMPT_DEADLINE_SECONDS: Final = 300
 HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
+SCHEDULE_FIELDS: Final = ("retry_preset", *BACKOFF_FIELDS)
+"""The options that ``schedules.resolve`` decides together."""
+THREE_DAYS: Final = "three-days"
 
 
 class OptionType(ABC):
@@ -302,9 +305,8 @@ class OptionDefinition:
         flag: the command-line flag, if it differs from the name.
         by_customers: the portal and customers' tokens may set it.
         has_setting: the installation's setting of the same name is its default. See ``defaults``.
-        unless: that setting does not apply to a subscription that sets one of these options.
-        not_for_chat: nor to chat services and the operator's alerts, whose receivers were not
-            built for this installation.
+        not_for_chat: that setting does not apply to chat services and the operator's alerts, whose
+            receivers were not built for this installation.
     """
 
     kind: OptionType
@@ -314,7 +316,6 @@ class OptionDefinition:
     flag: str = ""
     by_customers: bool = False
     has_setting: bool = False
-    unless: tuple[str, ...] = ()
     not_for_chat: bool = False
     name: str = ""
     default: Any = None
@@ -378,24 +379,22 @@ class SendingOptions:
     )] = False
     retry_preset: Annotated[str | None, OptionDefinition(
         ChoiceType(RETRY_PRESET_NAMES),
-        "A named retry schedule. A new subscription gets the installation's, unless it sets"
-        " attempts, delays or ordered.", FormFieldLayout(),
-        has_setting=True, unless=(*BACKOFF_FIELDS, "ordered"),
+        "A named retry schedule, in place of any attempts and delays that it had.",
+        FormFieldLayout(), has_setting=True,
     )] = None
     max_attempts: Annotated[int, OptionDefinition(
         NumberType(1, MAX_ATTEMPTS_UPPER_BOUND, is_whole=True),
-        "Attempts before a delivery is a dead letter.",
-        FormFieldLayout("limits", "Attempts", "default"),
+        "Give up after this many attempts, instead of after three days.",
+        FormFieldLayout("limits", "Attempts", "for three days"),
     )] = 5
     backoff_base_seconds: Annotated[float, OptionDefinition(
-        _BACKOFF_SECONDS_TYPE, "The delay after the first failure, without a preset.",
+        _BACKOFF_SECONDS_TYPE, "The delay after the first failure.",
     )] = 15.0
     backoff_cap_seconds: Annotated[float, OptionDefinition(
-        _BACKOFF_SECONDS_TYPE, "The longest delay between attempts, without a preset.",
+        _BACKOFF_SECONDS_TYPE, "The longest delay between attempts.",
     )] = 3600.0
     retry_statuses: Annotated[Sequence[int], OptionDefinition(
         HttpStatusSetType(FAILURE_STATUS), "Further HTTP statuses to retry.", flag="--retry-status",
-        has_setting=True, unless=("ordered",),
     )] = ()
     no_retry_statuses: Annotated[Sequence[int], OptionDefinition(
         HttpStatusSetType(FAILURE_STATUS), "HTTP statuses not to retry.", flag="--no-retry-status",
@@ -517,4 +516,4 @@ OPTIONS_BY_NAME: Final[Mapping[str, OptionDefinition]] = _collect_declared_optio
 
 def follows_endpoint_health(retry_preset: object) -> bool:
     """Return whether retries follow the endpoint's state. ``conditions.sql`` has the same rule."""
-    return retry_preset == "three-days"
+    return retry_preset == THREE_DAYS

@@ -28,7 +28,6 @@ from fencepost.subscriptions.credentials import (
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import check_custom_headers, is_valid_name
 from fencepost.subscriptions.options import (
-    BACKOFF_FIELDS,
     MAX_SUBSCRIPTION_NAME_LENGTH,
     MIN_ATTEMPT_DEADLINE_SECONDS,
     OPTIONS_BY_NAME,
@@ -91,11 +90,7 @@ def parse_subscription_spec(
     rules: EndpointEgressRules,
     conventions: InstallationConventions = DEFAULT_CONVENTIONS,
 ) -> SubscriptionSpec:
-    """Validate a new subscription. Raise InvalidInputError for the first invalid field.
-
-    The retry preset defaults to the installation's, unless a backoff field or ``ordered`` is set:
-    in an ordered subscription, one failing event would block later events for days.
-    """
+    """Validate a new subscription. Raise InvalidInputError for the first invalid field."""
     values = defaults.fill(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")), conventions)
     name = _parse_subscription_name(values.get("name"))
     tenant_rules = rules.for_subscription_tenant(parse_subscription_tenant(values.get("tenant")))
@@ -137,11 +132,9 @@ def parse_subscription_change(
 
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
     A URL with another origin keeps no credentials: each must be given again or cleared.
-    ``headers`` replaces all headers. Changing a backoff field clears the preset.
+    ``headers`` replaces all headers.
     """
     values = _check_field_names(fields, WRITABLE_FIELDS)
-    if any(values.get(field) not in (None, getattr(current, field)) for field in BACKOFF_FIELDS):
-        values = {"retry_preset": None, **values}
     values = defaults.fill(values, conventions, current.options)
     name = _parse_subscription_name(values["name"]) if "name" in values else current.name
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
@@ -310,7 +303,7 @@ def _parse_options(
     return replace(
         new,
         transform_content_type=_content_type_of_transform(values, new),
-        max_attempts=_resolve_max_attempts(values, old, new.retry_preset),
+        retry_statuses=_further_retry_statuses(new),
         tenant=_parse_tenant_change(values.get("tenant", old.tenant), old.tenant),
     )
 
@@ -468,19 +461,9 @@ def _parse_custom_headers(
     return dict(value)
 
 
-def _resolve_max_attempts(
-    values: Mapping[str, Any], old: SubscriptionOptions, preset: str | None
-) -> int:
-    value: int | None = values.get("max_attempts")
-    if value is None:
-        if preset is not None:
-            return retry.RETRY_PRESETS[preset].max_attempts
-        keeps_old_value = "max_attempts" not in values and old.retry_preset is None
-        return old.max_attempts if keeps_old_value else retry.DEFAULT_MAX_ATTEMPTS
-    if preset is not None and value != retry.RETRY_PRESETS[preset].max_attempts:
-        raise InvalidInputError(
-            "max_attempts",
-            f"max_attempts: {preset} makes {retry.RETRY_PRESETS[preset].max_attempts} attempts;"
-            " leave it out, or set retry_preset to null",
-        )
-    return value
+def _further_retry_statuses(options: SubscriptionOptions) -> Sequence[int]:
+    """Drop the endpoint's statuses if all are listed, which would be in the way of opting out."""
+    listed = {*options.retry_statuses, *options.no_retry_statuses, *options.success_statuses}
+    if not listed.issuperset(retry.ENDPOINT_STATUSES):
+        return options.retry_statuses
+    return tuple(each for each in options.retry_statuses if each not in retry.ENDPOINT_STATUSES)

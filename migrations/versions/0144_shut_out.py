@@ -11,8 +11,10 @@ down_revision = "0143"
 
 
 def upgrade() -> None:
-    """The functions come first, because replacing them blocks nobody."""
+    """Rows and functions come first, because changing them blocks no publisher."""
+    execute_sql("0144_retry_statuses.sql")
     execute_sql("0144_functions.sql", "0144_fleet.sql")
     execute_in_views("0144_views.sql")
     execute_sql("0144_shut_out.sql")
     execute_sql("0144_secrets.sql")
+    execute_sql("0136_schedules.sql")  # for the subscriptions that were added since

@@ -26,7 +26,6 @@ INSTALLATIONS = (
         "header_prefix": "X-Shop-",
         "signature_scheme": "github",
         "http_method": "PATCH",
-        "retry_statuses": "300,404",
     },
     {
         "signature_scheme": "custom",
@@ -41,7 +40,6 @@ INSTALLATIONS = (
         "http_method": "PUT",
         "off_when_gone": True,
         "retry_preset": "standard-webhooks",
-        "retry_statuses": "401,404",
     },
 )
 
@@ -147,10 +145,10 @@ def test_export_warns_that_old_secrets_and_holds_are_not_exported(fencepost):
     assert "invoice.*" in warnings
 
 
-def test_a_new_default_preset_spares_a_subscription_that_has_none(fencepost):
-    entry = "subscriptions: [{name: a, url: 'https://a.example', EXTRA}]"
-    fencepost.run("apply", "-f-", stdin=entry.replace("EXTRA", "retry_preset: null"))
-    file = entry.replace("EXTRA", "")
+@pytest.mark.parametrize("schedule", ["", "max_attempts: 5", "backoff_cap_seconds: 600"])
+def test_a_new_default_preset_spares_stored_subscriptions(fencepost, schedule):
+    file = f"subscriptions: [{{name: a, url: 'https://a.example', {schedule}}}]"
+    fencepost.run("apply", "-f-", stdin=file)
     fencepost.run("apply", "-f-", "--exit-code", stdin=file, retry_preset="standard-webhooks")
 
 

@@ -113,7 +113,6 @@ def test_it_is_killed_at_each_step_and_replaces_nothing(tmp_path, empty_url):
     }
     assert host.read("fencepost.conf").splitlines() == [
         "FENCEPOST_ENVIRONMENT=production",
-        "FENCEPOST_RETRY_STATUSES=301,302,303,307,308,401,403,404,405",
     ]
     services = host.read("database-url")
     assert run(services, "SELECT current_user::text") == ["fencepost_login"]

@@ -25,7 +25,7 @@ def add(fencepost: Commands, name: str = "shop", *options: str) -> Any:
 
 
 def test_delays_that_a_preset_overrides_are_marked(fencepost):
-    add(fencepost, "preset")
+    add(fencepost, "preset", "--retry-preset", "standard-webhooks")
     add(fencepost, "own", "--max-attempts", "3")
     assert "3600 (ignored" in fencepost.run("subscription", "show", "preset").stdout
     assert "ignored" not in fencepost.run("subscription", "show", "own").stdout

@@ -65,11 +65,9 @@ def test_every_field_can_be_added_edited_and_cleared(fencepost, flags):
     rest = ("--name", "full", "--url", f"{URL}/2", "--set-tenant", "acme")
     assert differing(fencepost.json("subscription", "edit", "plain", *rest, *flags), full) == set()
     kept = {"name", "url", "tenant"}
-    clear = [f"--clear={name}" for name in WRITABLE_FIELDS if name not in {*kept, "retry_preset"}]
+    clear = [f"--clear={name}" for name in WRITABLE_FIELDS if name not in kept]
     clear.append("--clear=oauth2.scope")  # a subfield of a field that is also cleared
-    cleared = fencepost.json(
-        "subscription", "edit", full["id"], *clear, "--retry-preset", "three-days"
-    )
+    cleared = fencepost.json("subscription", "edit", full["id"], *clear)
     assert differing(cleared, plain) == kept
 
 

@@ -26,7 +26,6 @@ def app(make_app):
 
 def test_null_selects_the_default_when_adding_and_editing(subscriptions_api):
     nulls = {name: None for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
-    del nulls["retry_preset"]  # null removes a preset
     usual = subscriptions_api("POST", name="a", url=URL)
     other = subscriptions_api(
         "POST",
@@ -89,54 +88,3 @@ def test_only_a_name_in_brackets_is_a_placeholder():
         assert url_warnings(URL + path), path
     for path in ("", "/{}", '?q={"a":1}', "/{a1940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f}"):
         assert not url_warnings(URL + path), path
-
-
-@pytest.mark.slow
-def test_every_interface_warns_when_an_edit_sets_ordered_and_keeps_the_preset(
-    subscriptions_api, admin, post, environ, db_url
-):
-    fencepost = Commands(environ, db_url)
-    ids = {
-        name: subscriptions_api("POST", name=name, url=URL)["id"]
-        for name in ("api", "form", "cli", "json")
-    }
-    edited = subscriptions_api("PATCH", f"/{ids['api']}", ordered=True)
-    (warning,) = edited["warnings"]
-    assert edited["retry_preset"] == "three-days"
-    page = post(admin, f"/subscriptions/{ids['form']}/update", ordered="1").location
-    for shown in (
-        admin.get(page).text,
-        fencepost.run("subscription", "edit", "cli", "--ordered").stderr,
-        fencepost.json("subscription", "edit", "json", "--ordered")["warnings"],
-    ):
-        assert warning in shown
-    assert warning not in admin.get(page).text
-    cleared = fencepost.json("subscription", "edit", "cli", "--clear", "retry-preset")
-    assert (cleared["retry_preset"], cleared["max_attempts"]) == (None, 5)
-
-
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"ordered": False},
-        {"ordered": True, "retry_preset": "three-days"},
-        {"ordered": True, "retry_preset": None},
-        {"ordered": True, "retry_preset": None, "max_attempts": 3},
-    ],
-)
-def test_an_edit_that_is_unordered_or_chooses_its_retries_has_no_warning(subscriptions_api, fields):
-    added = subscriptions_api("POST", name="a", url=URL)
-    assert subscriptions_api("PATCH", f"/{added['id']}", **fields)["warnings"] == []
-
-
-@pytest.mark.parametrize(
-    ("fields", "attempts"), [({"backoff_base_seconds": 1}, 5), ({"max_attempts": 30}, 30)]
-)
-def test_an_edit_whose_delays_replace_the_preset_warns_of_its_attempts(
-    subscriptions_api, fields, attempts
-):
-    added = subscriptions_api("POST", name="a", url=URL)
-    edited = subscriptions_api("PATCH", f"/{added['id']}", **fields)
-    (warning,) = edited["warnings"]
-    assert edited["retry_preset"] is None
-    assert warning.endswith(f"after attempt {attempts}.")

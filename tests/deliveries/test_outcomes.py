@@ -43,9 +43,7 @@ def test_408_425_and_429_are_retried(status: int) -> None:
 
 
 @pytest.mark.bad_input(109)
-@pytest.mark.parametrize(
-    "status", [400, 401, 403, 404, 405, 407, 409, 413, 415, 422, 426, 428, 499]
-)
+@pytest.mark.parametrize("status", [400, 402, 406, 407, 409, 413, 415, 422, 426, 428, 499])
 def test_other_4xx_are_not_retried(status: int) -> None:
     assert judged(status) == (REJECT, ErrorClass.HTTP_4XX)
 
@@ -57,9 +55,17 @@ def test_every_5xx_is_tried_again(status: int) -> None:
 
 
 @pytest.mark.bad_input(105, 106, 113)
-@pytest.mark.parametrize("status", [300, 301, 302, 303, 304, 307, 308, 399])
-def test_no_3xx_is_tried_again(status: int) -> None:
+@pytest.mark.parametrize("status", [300, 304, 399])
+def test_a_3xx_that_is_no_redirect_is_not_tried_again(status: int) -> None:
     assert judged(status) == (REJECT, ErrorClass.REDIRECT)
+
+
+@pytest.mark.bad_input(105, 106, 109)
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308, 401, 403, 404, 405])
+def test_an_answer_about_the_endpoint_is_retried_unless_opted_out(status: int) -> None:
+    assert judged(status) == (RETRY, ErrorClass.REDIRECT if status < 400 else ErrorClass.HTTP_4XX)
+    opted_out = classify_attempt_result(AttemptResult(status), no_retry_statuses=[status])
+    assert opted_out.verdict is REJECT
 
 
 @pytest.mark.bad_input(113)
@@ -85,8 +91,8 @@ def test_invalid_url_or_header_is_not_retried(error: ErrorClass) -> None:
 
 
 def test_subscription_can_override_which_statuses_are_retried() -> None:
-    assert classify_attempt_result(AttemptResult(404), retry_statuses=[404]).verdict is RETRY
-    assert classify_attempt_result(AttemptResult(302), retry_statuses=[302]).verdict is RETRY
+    assert classify_attempt_result(AttemptResult(409), retry_statuses=[409]).verdict is RETRY
+    assert classify_attempt_result(AttemptResult(304), retry_statuses=[304]).verdict is RETRY
     assert classify_attempt_result(AttemptResult(500), no_retry_statuses=[500]).verdict is REJECT
     assert classify_attempt_result(AttemptResult(999), no_retry_statuses=[999]).verdict is REJECT
     assert (
@@ -124,20 +130,20 @@ def test_the_standard_webhooks_preset_retries_everything_but_2xx_and_410() -> No
         AttemptResult(404), preset="standard-webhooks", no_retry_statuses=[404]
     )
     assert own.verdict is REJECT
-    assert classify_attempt_result(AttemptResult(404), preset="three-days").verdict is REJECT
+    assert classify_attempt_result(AttemptResult(422), preset="three-days").verdict is REJECT
 
 
 def test_retry_after_counts_on_every_status_that_is_retried() -> None:
     headers = (("x", "y"), ("RETRY-after", "120"))
-    for status in (408, 425, 429, 500, 502, 503, 504, 999):
+    for status in (302, 404, 408, 425, 429, 500, 502, 503, 504, 999):
         assert (
             classify_attempt_result(AttemptResult(status, headers=headers)).retry_after_raw == "120"
         )
-    for status in (200, 302, 404, 410):
+    for status in (200, 304, 410, 422):
         assert (
             classify_attempt_result(AttemptResult(status, headers=headers)).retry_after_raw is None
         )
-    own = classify_attempt_result(AttemptResult(404, headers=headers), retry_statuses=[404])
+    own = classify_attempt_result(AttemptResult(409, headers=headers), retry_statuses=[409])
     assert own.retry_after_raw == "120"
     assert classify_attempt_result(AttemptResult(429)).retry_after_raw is None
 

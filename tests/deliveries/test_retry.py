@@ -1,5 +1,6 @@
 """Retry delays: backoff, jitter, presets and the Retry-After header."""
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from random import Random
 
@@ -16,6 +17,7 @@ from fencepost.deliveries.retry import (
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)
+THREE_DAYS = RetryPolicy(max_attempts=24, cap=12 * HOUR, preset="three-days")
 durations = st.timedeltas(min_value=timedelta(microseconds=1), max_value=timedelta(days=365))
 
 
@@ -85,7 +87,7 @@ def test_the_standard_webhooks_preset_lasts_its_whole_75_hours(seed: int) -> Non
 
 
 def test_the_three_days_preset_doubles_to_twelve_hours() -> None:
-    policy = RetryPolicy(max_attempts=24, preset="three-days")
+    policy = THREE_DAYS
     assert [
         policy.delay_before_jitter(attempt).total_seconds() for attempt in (1, 2, 12, 13, 14, 99)
     ] == [
@@ -121,7 +123,7 @@ def test_retry_after_is_the_minimum_delay() -> None:
 
 
 def test_three_days_preset_schedules_its_last_attempt_at_72_hours() -> None:
-    policy = RetryPolicy(max_attempts=24, preset="three-days")
+    policy = THREE_DAYS
     random = Random(1)
     late = NOW + timedelta(hours=72) - seconds(20)
     assert policy.next_delay_unless_exhausted(19, NOW, late, random) == seconds(20)
@@ -132,20 +134,32 @@ def test_three_days_preset_schedules_its_last_attempt_at_72_hours() -> None:
     )
 
 
+def waits_of(policy: RetryPolicy, seed: int = 1) -> list[timedelta]:
+    waits, now, random = [], NOW, Random(seed)
+    while wait := policy.next_delay_unless_exhausted(len(waits) + 1, NOW, now, random):
+        waits.append(wait)
+        now += wait
+    return waits
+
+
 @given(st.integers())
 def test_three_days_preset_has_enough_attempts_for_72_hours(seed: int) -> None:
-    preset = RETRY_PRESETS["three-days"]
-    policy, random = (
-        RetryPolicy(max_attempts=preset.max_attempts, preset="three-days"),
-        Random(seed),
-    )
-    now = NOW
-    for attempt in range(1, preset.max_attempts + 1):
-        wait = policy.next_delay_unless_exhausted(attempt, NOW, now, random)
-        if wait is None:
-            break
-        now += wait
-    assert now == NOW + timedelta(hours=72)
+    *waits, last = waits_of(THREE_DAYS, seed)
+    assert sum(waits, last) == 72 * HOUR
+    random = Random(seed)
+    assert waits == [THREE_DAYS.delay_with_jitter(n + 1, random) for n in range(len(waits))]
+
+
+@pytest.mark.parametrize("cap", [0.05, 1, 60, 600, 3600, 7 * 86_400])
+def test_own_delays_last_72_hours_and_are_kept_for_the_first_500_attempts(cap: float) -> None:
+    waits = waits_of(RetryPolicy(1000, seconds(min(15, cap)), seconds(cap), "three-days"))
+    assert sum(waits, timedelta()) == 72 * HOUR
+    assert max(waits[:499]) <= seconds(cap)
+    assert max(waits) <= seconds(max(cap, 600))
+
+
+def test_a_delivery_from_before_its_subscription_got_three_days_lasts_as_long() -> None:
+    assert sum(waits_of(replace(THREE_DAYS, max_attempts=5)), timedelta()) == 72 * HOUR
 
 
 @pytest.mark.bad_input(112)

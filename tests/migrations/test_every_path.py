@@ -238,7 +238,7 @@ def paths(server: EmbeddedServer, shared_database: str) -> Iterator[Paths]:
     with (
         psycopg.connect(server.superuser_url(shared_database)) as conn,
         # The same paths with fewer crashes: two are free, two wait, and the fifth is the last.
-        patch.multiple(crashes, MAX_CRASHES_BEFORE_BACKOFF=2, DEFAULT_MAX_ATTEMPTS=MOST),
+        patch.multiple(crashes, MAX_CRASHES_BEFORE_BACKOFF=2, MIN_STEPS_AFTER_CRASHES=MOST),
     ):
         found = Paths(conn)
         found.explore()

@@ -203,7 +203,7 @@ def test_an_upgrade_from_0_6_0_mails_only_the_dead_letters_that_come_after_it(ol
         eventually(lambda: old.conn.execute(f"SELECT FROM {rows}").rowcount)
 
     acme = "webhook_deliveries WHERE tenant = 'acme' AND"
-    with Tunnel(lambda got: Answer(404 if got.body == b"[]" else 200)) as tunnel:
+    with Tunnel(lambda got: Answer(422 if got.body == b"[]" else 200)) as tunnel:
         chosen = settings(old.url, **old.dump.settings(tunnel), **smtp)
         with WorkerThread(Worker(chosen)):
             wait_for(

@@ -274,11 +274,18 @@ FAULTS: Final = [
         ("tests/worker/sending/test_tenant_endpoints.py",),
     ),
     Fault(
-        "a 404 is tried again",
+        "a 422 is tried again",
         "fencepost/deliveries/retry.py",
         "frozenset({408, 425, 429,",
-        "frozenset({404, 408, 425, 429,",
+        "frozenset({422, 408, 425, 429,",
         ("tests/deliveries/test_outcomes.py",),
+    ),
+    Fault(
+        "short delays use up the attempts before three days have passed",
+        "fencepost/deliveries/retry.py",
+        "if could_run_out and attempts_left",
+        "if False and attempts_left",
+        ("tests/deliveries/test_retry.py",),
     ),
     Fault(
         "a lost worker's deliveries come back with their attempts used up",

@@ -151,7 +151,7 @@ def test_migrate_keeps_what_it_lacks_until_it_is_given_a_value(fencepost, record
 
 
 def test_apply_without_the_defaults_changes_no_subscription(fencepost, run_once):
-    chosen = {"retry_statuses": "404,418", "http_method": "PUT", **CUSTOM}
+    chosen = {"retry_preset": "standard-webhooks", "http_method": "PUT", **CUSTOM}
     run_once(**chosen)
     file = f"subscriptions: [{{name: a, url: '{URL}'}}]"
     fencepost.run("apply", "-f", "-", stdin=file, **chosen)
@@ -160,7 +160,7 @@ def test_apply_without_the_defaults_changes_no_subscription(fencepost, run_once)
         fencepost.json("subscription", "show", "a"),
         fencepost.json("subscription", "add", "b", URL),
     ):
-        assert 418 in sub["retry_statuses"]
+        assert sub["retry_preset"] == "standard-webhooks"
         assert (sub["http_method"], sub["signature_prefix"]) == ("PUT", "v1=")
 
 

@@ -334,6 +334,12 @@ def test_settings_file_rejects_duplicate_malformed_and_unknown_lines(tmp_path: P
     ]
 
 
+def test_the_retry_statuses_that_setup_once_wrote_stop_no_program(tmp_path: Path) -> None:
+    path = private_file(tmp_path / "c", "FENCEPOST_RETRY_STATUSES=401,404\n")
+    (warning,) = Settings.load({"FENCEPOST_CONFIG": str(path)}).warnings
+    assert "FENCEPOST_RETRY_STATUSES" in warning
+
+
 def test_a_settings_file_with_secrets_must_be_private(tmp_path: Path) -> None:
     path = private_file(tmp_path / "c", f"FENCEPOST_SECRET_KEY={'f' * 40}\n")
     path.chmod(0o644)
@@ -455,7 +461,7 @@ def test_generated_secret_that_others_can_read_is_rejected(tmp_path: Path, mode:
 
 
 def test_every_setting_is_described_and_its_default_is_legal() -> None:
-    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 89
+    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 87
     for setting in SETTING_DEFINITIONS:
         assert setting.help
         if setting.default:

@@ -64,14 +64,14 @@ def test_documented_bounds_are_where_validation_starts_to_refuse():
 
 def test_settings_have_their_options_choices_and_defaults():
     settings = {each.name: each for each in settings_of(Settings)}
-    built_in = defaults.for_new({}, DEFAULT_CONVENTIONS)
+    built_in = defaults.fill({}, DEFAULT_CONVENTIONS)
     for name, option in OPTIONS_BY_NAME.items():
         if not option.has_setting:
             continue
         setting = settings[f"FENCEPOST_{name.upper()}"]
         if setting.default:
             assert setting.parse(setting.default) == built_in.get(name, option.default), name
-        if not option.unless:
+        if name != "retry_preset":
             assert built_in.get(name, option.default) == option.default, name
         if isinstance(option.kind, ChoiceType):
             assert tuple(map(setting.parse, option.kind.values)) == option.kind.values

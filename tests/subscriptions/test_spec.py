@@ -73,28 +73,11 @@ def fault(**fields: object) -> str:
 def test_name_and_url_are_enough() -> None:
     found = spec()
     assert found.terms == SubscriptionOptions(
-        name="orders", retry_preset="three-days", max_attempts=24
+        name="orders", retry_preset="three-days", max_attempts=24, backoff_cap_seconds=43200
     )
     assert found.endpoint.masked == "https://example.com/hook"
     assert (found.headers, found.secret) == ({}, None)
     assert found.terms.event_types == ("*",)
-
-
-@pytest.mark.parametrize(
-    ("fields", "attempts"),
-    [
-        ({"retry_preset": None}, 5),
-        ({"max_attempts": 24}, 24),
-        ({"backoff_base_seconds": 15}, 5),
-        ({"backoff_cap_seconds": 60}, 5),
-        ({"ordered": True}, 5),
-    ],
-)
-def test_explicit_retry_options_or_ordering_disable_the_default_preset(
-    fields: dict[str, object], attempts: int
-) -> None:
-    found = spec(**fields).terms
-    assert (found.retry_preset, found.max_attempts) == (None, attempts)
 
 
 def test_null_or_false_options_keep_the_default_preset() -> None:
@@ -102,11 +85,11 @@ def test_null_or_false_options_keep_the_default_preset() -> None:
     assert (found.retry_preset, found.max_attempts) == ("three-days", 24)
 
 
-def test_changing_the_back_off_ends_a_preset() -> None:
+def test_only_other_attempts_end_a_preset() -> None:
     was = replace(CURRENT, retry_preset="three-days", max_attempts=24)
     for fields, found in (
         ({"max_attempts": 3}, (None, 3)),
-        ({"backoff_base_seconds": 1}, (None, 5)),
+        ({"backoff_base_seconds": 1}, ("three-days", 1000)),
         ({"max_attempts": 24, "backoff_base_seconds": 2.0}, ("three-days", 24)),
         ({"name": "crm"}, ("three-days", 24)),
     ):
@@ -264,7 +247,9 @@ def test_given_fields_replace_the_current_values() -> None:
 
 def test_null_resets_a_field_to_its_default() -> None:
     found = change(max_attempts=None, retry_statuses=None, event_types=None, headers=None)
-    assert found.terms == terms(max_attempts=5, retry_statuses=(), event_types=("*",))
+    assert found.terms == terms(
+        retry_preset="three-days", max_attempts=1000, retry_statuses=(), event_types=("*",)
+    )
     assert found.headers == {}
 
 

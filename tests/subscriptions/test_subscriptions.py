@@ -151,7 +151,7 @@ def test_change_keeps_the_omitted_fields(
     assert after.config_version == before.config_version + 1
     assert valid_secrets(db, endpoint_keyring, found.id) == [secret]
     assert list_actions(db).rows[0].params == {
-        "name": "crm", "max_attempts": 2, "retry_preset": None,
+        "name": "crm", "max_attempts": 2, "retry_preset": None, "backoff_cap_seconds": 3600,
     }  # fmt: skip
 
 

@@ -127,7 +127,7 @@ BAD_INPUTS: Final = MappingProxyType(
         106: "a redirect that would resend the payload: a failure, not followed",
         107: "a redirect with a body of 200 MB: not read",
         108: "a redirect with an invalid Location: a failure, like any redirect",
-        109: "a 4xx: dead-lettered, unless the subscription says otherwise",
+        109: "a 4xx about the event: dead-lettered, unless the subscription says otherwise",
         110: "a 410: the subscription is paused, and its waiting deliveries are held",
         111: "408, 425, 429 and 5xx: retried",
         112: "a Retry-After of any form: a minimum delay of at most a day, or ignored",

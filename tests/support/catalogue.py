@@ -347,7 +347,7 @@ CASES: Final = read("""
   deliveries/outcomes: retry after counts on every status that is retried
   worker/worker: retry after is the minimum delay
 35 a 410 is tried again for days | Standard Webhooks, status codes
-  worker/worker: 404 dead letters the delivery and 410 pauses the subscription
+  worker/worker: 422 dead letters the delivery and 410 pauses the subscription
   worker/sending/leases/settlements: a 410 pauses its subscription once and says why
 36 a name that cannot be resolved ends a delivery | hookdeck/outpost#314
   worker/sending/retry_cases: c36 delivery succeeds once dns resolves again

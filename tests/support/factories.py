@@ -16,6 +16,7 @@ from fencepost.store.access import logins
 from fencepost.store.access.logins import HttpClientInfo
 from fencepost.store.sending import fanout
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
+from fencepost.subscriptions import schedules
 from fencepost.subscriptions.signing import generate_secret
 
 DUE = "fencepost_now()"
@@ -34,6 +35,12 @@ def report_worker(
     record_heartbeat(conn, worker)
 
 
+def schedule_of(columns):
+    """Return the attempts and delays that go with the preset among these columns, if any."""
+    preset = columns.get("retry_preset")
+    return schedules.resolve({}, preset) if preset else {}
+
+
 def make_subscription(conn: Connection[Any], **columns: object) -> UUID:
     """Insert a bare subscription, without secrets: for tests of claims, not of sending."""
     values = {
@@ -41,6 +48,7 @@ def make_subscription(conn: Connection[Any], **columns: object) -> UUID:
         "endpoint_sealed": b"sealed",
         "endpoint_origin": "http://127.0.0.1",
         "endpoint_masked": "http://127.0.0.1/",
+        **schedule_of(columns),
         **columns,
     }
     names = ", ".join(values)
@@ -151,7 +159,7 @@ def subscribe(
 ) -> tuple[UUID, str]:
     """Insert a working subscription and return its id and signing secret.
 
-    Retry delays are at most 50 ms unless ``backoff_…_seconds`` is passed.
+    It has five attempts, at most 50 ms apart, unless the columns name a preset or other values.
     """
     id_, secret_id, secret = uuid4(), uuid4(), generate_secret()
     values = {
@@ -161,6 +169,7 @@ def subscribe(
         "endpoint_masked": url,
         "backoff_base_seconds": 0.05,
         "backoff_cap_seconds": 0.05,
+        **schedule_of(columns),
         **columns,
     }
     if headers is not None:

@@ -577,7 +577,7 @@ class Ledger:
             if not owed.event.is_addressed:
                 endpoint.accepted_at = self.now
             return
-        is_rejected = status in {404, 410, 422}
+        is_rejected = status in {410, 422}
         if is_rejected:
             endpoint.retryable.clear()
         elif not endpoint.max_attempts and endpoint.kind != "ordered":

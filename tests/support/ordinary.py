@@ -25,7 +25,6 @@ class OrdinaryWeek(SmallWorld):
             url,
             partial(settings, environment="production"),
             endpoint_keyring,
-            has_guides_settings=True,
             dead_letter_days=None,
             workers=1,
         )

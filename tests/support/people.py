@@ -76,7 +76,7 @@ class People:
         if slot in self.slots or tenant in self.ledger.removed_tenants:
             return None
         name = f"shop{len(self.ledger.endpoints) + 1}"
-        retries = {"max_attempts": attempts} if attempts else {"retry_preset": "three-days"}
+        retries = {"max_attempts": attempts} if attempts else {}
         if tenant not in {None, "*"}:
             contacts = {"tenant": tenant, "contacts": [f"{tenant}@customer.test"]}
             self.calls.call("POST", "/tenants", json=contacts)
@@ -96,7 +96,8 @@ class People:
         self.ledger.endpoints.append(endpoint)
         self.world.receivers[endpoint] = Receiver()
         off = ", which a 410 turns off" if off_when_gone else ""
-        return f"The operator adds the {kind} {name} for {tenant}, with {retries}{off}."
+        schedule = retries or "three days"
+        return f"The operator adds the {kind} {name} for {tenant}, with {schedule}{off}."
 
     @action(24)
     def publish(self, endpoint, rng, count=None):

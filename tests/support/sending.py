@@ -33,8 +33,8 @@ class Sending:
         self._rules = settings().endpoint_url_rules
 
     def subscribe(self, url, **fields):
-        """Return a subscription and its secret. Its retries take at most a second."""
-        quick = {"backoff_base_seconds": 1, "backoff_cap_seconds": 1}
+        """Return a subscription and its secret. It has five attempts, at most a second apart."""
+        quick = {"max_attempts": 5, "backoff_base_seconds": 1, "backoff_cap_seconds": 1}
         spec = parse_subscription_spec(
             {"name": "orders", "url": url, **quick, **fields}, self._rules
         )

@@ -36,7 +36,7 @@ from fencepost.store.sending.discards import draft_discard
 from fencepost.store.sending.replays import draft_replay
 from fencepost.worker.jobs.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from support.factories import describe, subscribe
+from support.factories import describe, schedule_of, subscribe
 from support.invariants import check
 from support.payloads import invoice
 from support.receiver import Received
@@ -155,14 +155,9 @@ class Simulation:
     def subscribe(self, **terms: object) -> None:
         """Add a subscription to everything that is published from now on."""
         self.wait(0.001)
-        id_, secret = subscribe(
-            self.root,
-            self.endpoint_keyring,
-            "http://127.0.0.1/",
-            backoff_base_seconds=15,
-            backoff_cap_seconds=3600,
-            **terms,
-        )
+        columns = {"backoff_base_seconds": 15, "backoff_cap_seconds": 3600}
+        columns |= schedule_of(terms) | terms
+        id_, secret = subscribe(self.root, self.endpoint_keyring, "http://127.0.0.1/", **columns)
         self.witness.secrets[id_].append(secret)
 
     # time

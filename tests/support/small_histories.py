@@ -29,7 +29,6 @@ def play(seed, new_world):
     """Play a history, and return its ledger. Consecutive seeds have each episode in turn."""
     rng = random.Random(seed)
     options = {
-        "has_guides_settings": rng.random() < 0.5,
         "dead_letter_days": rng.choice([None, 10]),
         "workers": rng.choice([1, 1, 1, 2]),
     }
@@ -81,7 +80,7 @@ class History:
     def _add_strict_endpoint(self, tenant):
         """Add a second endpoint, which chose notices about the first but has no route for them."""
         endpoint = self._add_endpoint(f"{tenant}-books", tenant)
-        self.world.servers[endpoint] = lambda each: (404 if each and each.is_notice else 200, 0)
+        self.world.servers[endpoint] = lambda each: (422 if each and each.is_notice else 200, 0)
 
     @property
     def _endpoints(self):

@@ -103,7 +103,7 @@ class Endpoint:
     """A subscription.
 
     Attributes:
-        is_ordered: it has five attempts, whereas the others have ``three-days``.
+        is_ordered: it asks for five attempts, whereas the others have ``three-days``.
         requests: all but tests.
         repairs: when it passed a test, or got a new URL or credential.
         bans: when the workers' settings forbade its URL.
@@ -172,7 +172,6 @@ class Look:
 
 @dataclass
 class SmallLedger:
-    has_guides_settings: bool
     retention: float
     dead_letter_retention: float
     began_at: datetime
@@ -194,10 +193,6 @@ class SmallLedger:
 
     def is_final(self, request):
         """Whether the answer ends its delivery, whatever is left of its schedule."""
-        delivery = request.delivery
-        if request.status in ABOUT_THE_ENDPOINT:
-            is_left_out = delivery.endpoint.is_ordered or delivery.is_notice
-            return is_left_out or not self.has_guides_settings
         return request.status in {200, 422}
 
     def is_spent(self, delivery):

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 from fencepost.models import AttemptResult, ErrorClass
 from support.ledger import RETENTION
 from support.small_ledger import (
-    ABOUT_THE_ENDPOINT,
     DAY,
     MINUTE,
     Delivery,
@@ -70,16 +69,11 @@ def accept(_delivery):
 class SmallWorld(BaseWorld):
     """``servers`` has a function for each endpoint, which returns a status and a Retry-After."""
 
-    def __init__(
-        self, url, settings, endpoint_keyring, *, has_guides_settings, dead_letter_days, **options
-    ):
-        if has_guides_settings:
-            settings = partial(settings, retry_statuses=",".join(map(str, ABOUT_THE_ENDPOINT)))
+    def __init__(self, url, settings, endpoint_keyring, *, dead_letter_days, **options):
         if dead_letter_days:
             settings = partial(settings, dead_letter_retention_days=dead_letter_days)
         super().__init__(url, settings, endpoint_keyring, make_worker=_Worker, **options)
         self.ledger = SmallLedger(
-            has_guides_settings,
             RETENTION.days * DAY,
             (dead_letter_days or inf) * DAY,
             self.simulation.now,
@@ -108,6 +102,7 @@ class SmallWorld(BaseWorld):
             url=f"https://{name}.example/",
             tenant=tenant,
             ordered=is_ordered,
+            max_attempts=5 if is_ordered else None,
             event_types=["invoice.*"] if is_ordered else ["invoice.*", "fencepost.endpoint.*"],
         )
         self.ledger.endpoints.append(Endpoint(id_, name, tenant, is_ordered))

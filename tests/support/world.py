@@ -59,7 +59,7 @@ class Receiver:
 FAULTS = {
     "answers 503": lambda _: 503,
     "times out": lambda _: None,
-    "answers 404": lambda _: 404,
+    "answers 422": lambda _: 422,
     "answers 410": lambda _: 410,
     "rejects refunds": lambda event: 422 if event.type == "refund.made" else 200,
     "fails on totals over 250": lambda event: 500 if (event.total or 0) > 250 else 200,

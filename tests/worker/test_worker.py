@@ -182,10 +182,10 @@ def test_delivery_is_dead_lettered_after_exactly_max_attempts(
 
 
 @pytest.mark.bad_input(109, 110)
-def test_404_dead_letters_the_delivery_and_410_pauses_the_subscription(
+def test_422_dead_letters_the_delivery_and_410_pauses_the_subscription(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
-    with Receiver(404) as well, Receiver(410) as gone, run():
+    with Receiver(422) as well, Receiver(410) as gone, run():
         subscribe(db, endpoint_keyring, well.url)
         settled(db, publish(db), "DLQ")
         sub, _ = subscribe(
@@ -337,7 +337,7 @@ def test_removing_a_subscription_dead_letters_its_waiting_deliveries(
 def test_the_preset_of_a_subscription_decides_what_is_retried(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
-    with Receiver(404) as receiver, run():
+    with Receiver(422) as receiver, run():
         subscribe(
             db, endpoint_keyring, receiver.url, retry_preset="standard-webhooks", max_attempts=10
         )

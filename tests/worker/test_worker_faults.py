@@ -123,7 +123,7 @@ def test_refused_outcome_blocks_no_others_and_its_content_is_not_logged(
     )
     away = Answer(302, {"Location": "http://token-in-a-host.test/"})
     with Receiver(away) as odd, Receiver(200) as well, run() as running:
-        subscribe(db, endpoint_keyring, odd.url)
+        subscribe(db, endpoint_keyring, odd.url, no_retry_statuses=[302])
         subscribe(db, endpoint_keyring, well.url)
         for event_id in [publish(db) for _ in range(5)]:
             wait_for(db, event_id, "DELIVERED")

@@ -20,7 +20,6 @@ from fencepost.deliveries.retry import (
     SuccessCriteria,
     classify_attempt_result,
     format_status_with_phrase,
-    further_retry_statuses,
     parse_retry_after,
 )
 from fencepost.deliveries.states import Cause, State
@@ -329,10 +328,9 @@ def decide_attempt_outcome(
         # A redirect's target is the only part of a response that an outcome's message quotes.
         mask = sent.prepared.endpoint.build_credential_mask()
         reply = replace(reply, headers=mask.mask_headers(reply.headers))
-    token_statuses = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
     outcome = classify_attempt_result(
         reply,
-        retry_statuses=[*further_retry_statuses(sealed, claimed.event_type), *token_statuses],
+        retry_statuses=sealed.retry_statuses,
         no_retry_statuses=sealed.no_retry_statuses,
         preset=sealed.retry_preset,
         success=success,
@@ -425,14 +423,8 @@ def _decide_retry_or_dead_letter(
     if outcome.verdict is AttemptVerdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
     claimed = sent.prepared.claimed
-    sealed = sent.prepared.endpoint.sealed
     attempted = sent.attempted
-    policy = RetryPolicy(
-        max_attempts=claimed.max_attempts,
-        base=timedelta(seconds=sealed.backoff_base_seconds),
-        cap=timedelta(seconds=sealed.backoff_cap_seconds),
-        preset=sealed.retry_preset,
-    )
+    policy = RetryPolicy.of(sent.prepared.endpoint.sealed, claimed.max_attempts)
     attempts_used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # An error on the worker's side does not use up an attempt.

@@ -91,7 +91,6 @@ def _check_database(conn: Connection[Any], settings: Settings) -> Iterator[Docto
     yield from check_sources(status, settings)
     yield from sending.check_rows_database_refused(conn)
     yield from sending.check_outbound_connectivity(status)
-    yield from sending.check_retry_statuses(conn, settings)
     yield from sending.check_unsent_mail(conn)
     yield from sending.check_delivery_health(conn)
     yield from sending.check_tenant_urls_allowed(conn, settings)

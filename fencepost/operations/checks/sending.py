@@ -6,7 +6,6 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, REASON_BY_CODE, Whose
-from fencepost.deliveries.retry import ENDPOINT_STATUSES
 from fencepost.errors import InvalidInputError
 from fencepost.health.diagnosis import is_wait_too_long
 from fencepost.models import ErrorClass
@@ -23,7 +22,7 @@ from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import checks
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.subscriptions.urls import check_url
-from fencepost.text import format_count_with_noun, format_duration, format_timestamp
+from fencepost.text import format_duration, format_timestamp
 
 
 def check_holds(status: DatabaseStatus) -> Iterator[DoctorFinding]:
@@ -131,23 +130,6 @@ def _check_stops(totals: diagnoses.SubscriptionPauseCounts) -> Iterator[DoctorFi
             verb = "is" if count == 1 else "are"
             message = f"{count:,} {verb} {state} (see: fencepost subscription list)"
             yield warning("subscriptions", message, advice)
-
-
-def check_retry_statuses(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
-    """Warn if events were lately given up after an answer that was about their endpoint."""
-    statuses = list(settings.retry_statuses or ENDPOINT_STATUSES)
-    if names := checks.list_subscriptions_not_retrying(conn, statuses):
-        yield warning(
-            "retries",
-            f"in the last week, {format_count_with_noun(len(names), 'subscription')} gave up events"
-            " after an answer that often comes from a proxy, such as 404:"
-            f" see {', '.join(names[:MAX_NAMES_PER_FINDING])}",
-            f"set FENCEPOST_RETRY_STATUSES={','.join(map(str, statuses))} for the dashboard and"
-            " for commands. Then give it to one stored subscription, in place of its own statuses,"
-            " with `fencepost subscription edit NAME --clear retry-statuses`, or to all that have"
-            " no statuses of their own with `fencepost export"
-            r" | sed 's/ retry_statuses: \[]/ retry_statuses: null/' | fencepost apply -f -`",
-        )
 
 
 def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:

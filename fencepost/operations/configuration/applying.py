@@ -34,9 +34,9 @@ from fencepost.store.configuration.secrets import (
 from fencepost.store.configuration.tenant_ids import refuse_new_id_with_spaces
 from fencepost.store.relay import sources
 from fencepost.store.relay.readers import refuse_second_readers
-from fencepost.subscriptions import defaults
+from fencepost.subscriptions import defaults, schedules
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
@@ -733,9 +733,9 @@ def _pop_unchanged_certificate(
 def _default_subscription_options(terms: SubscriptionOptions) -> dict[str, Any]:
     """Return a new subscription's default options, which the plan does not list."""
     blank = SubscriptionOptions(name=terms.name, tenant=terms.tenant, event_types=())
-    if terms.retry_preset:
-        blank = replace(blank, max_attempts=terms.max_attempts)
-    return {name: getattr(blank, name) for name in OPTIONS_BY_NAME}
+    asked = schedules.asked_for(terms)
+    implied = {name: None if name in asked else getattr(terms, name) for name in SCHEDULE_FIELDS}
+    return {name: getattr(blank, name) for name in OPTIONS_BY_NAME} | implied
 
 
 def _describe_subscription_diff(

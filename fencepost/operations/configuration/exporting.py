@@ -24,7 +24,7 @@ from fencepost.store.sending.holds import list_holds
 from fencepost.subscriptions.conventions import InstallationConventions
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import to_spell_out
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, SubscriptionOptions
 
 
 def export_sections(
@@ -114,9 +114,7 @@ def _export_subscription(
     defaults = asdict(SubscriptionOptions(name=""))
     if section_for_subscription(sub.event_types) == "alerts":
         defaults["event_types"] = (ALERT_EVENT_TYPE_GLOB,)
-    if sub.retry_preset:
-        defaults["max_attempts"] = sub.max_attempts
-    terms = {name: getattr(sub, name) for name in OPTIONS_BY_NAME} | {"retry_preset": None}
+    terms = {name: getattr(sub, name) for name in OPTIONS_BY_NAME if name not in SCHEDULE_FIELDS}
     leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
     fields = _drop_defaults(leading_fields | terms, defaults)
     entry = {**fields, "event_types": sub.event_types}

@@ -201,11 +201,6 @@ def count_by_network_error(conn: Connection[Any]) -> list[DeliveriesByNetworkErr
     return fetch_all(conn, DeliveriesByNetworkError, _SQL.count_by_network_error)
 
 
-def list_subscriptions_not_retrying(conn: Connection[Any], statuses: list[int]) -> list[str]:
-    """Name those with a dead letter of the last week that these default statuses would prevent."""
-    return fetch_column(conn, _SQL.list_subscriptions_not_retrying, {"statuses": statuses})
-
-
 def read_wal_position(primary: Connection[Any]) -> str:
     """Return a WAL position that covers everything committed so far."""
     return cast("str", fetch_value(primary, _SQL.read_wal_position))

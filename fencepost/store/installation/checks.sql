@@ -125,19 +125,6 @@ SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error,
  GROUP BY 1, 5
  ORDER BY 2 DESC;
 
--- name: list_subscriptions_not_retrying
-SELECT s.name || coalesce(' (tenant ' || s.tenant || ')', '')
-  FROM webhook_subscriptions s
- WHERE {follows_endpoint_health} AND NOT s.ordered AND s.removed_at IS NULL
-   AND NOT s.retry_statuses @> %(statuses)s::int[]
-   AND (SELECT true FROM webhook_deliveries d
-         WHERE d.subscription_id = s.id AND d.dead_at > (SELECT fencepost_now() - interval '7 days')
-           AND d.last_status = ANY (%(statuses)s::int[])
-           AND d.last_status <> ALL (s.retry_statuses || s.no_retry_statuses || s.success_statuses)
-           AND d.dead_reason = 'not_retryable' AND NOT ({is_own_type(d.event_type)})
-         ORDER BY d.dead_at DESC LIMIT 1)
- ORDER BY 1;
-
 -- name: list_tenant_ip_url_origins
 SELECT DISTINCT endpoint_origin FROM webhook_subscriptions
  WHERE tenant <> '*' AND removed_at IS NULL AND endpoint_origin ~ '//([[]|[0-9.:]+$)|localhost|loopback'

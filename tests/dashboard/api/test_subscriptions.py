@@ -65,7 +65,7 @@ def test_patch_changes_only_the_given_fields(api: Api, owner: Connection[Any]) -
     changed = api.call("PATCH", path, json=change, status=200).json
     assert changed == api.get(path)
     assert changed["name"] == "renamed"
-    assert (changed["max_attempts"], changed["event_types"]) == (5, ["invoice.*"])
+    assert (changed["max_attempts"], changed["event_types"]) == (24, ["invoice.*"])
     assert actions_on(owner, made["id"]) == [
         ("subscription.add", "done"),
         ("subscription.update", "done"),

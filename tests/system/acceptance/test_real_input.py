@@ -61,7 +61,7 @@ def test_payloads_arrive_intact_and_signed_including_after_a_bulk_replay(
     api = fencepost.open_api(url)
     fencepost.start_worker("a")
     fencepost.start_worker("b")
-    broken = fencepost.start_receiver("broken", "404")
+    broken = fencepost.start_receiver("broken", "422")
     bystander = subscribe(api, broken, "bystander", "standard", event_types=["by.*"])
     bystanders = [api.call("POST", "/events/by.stander", status=202, data=b"{}")
                   for _ in range(BYSTANDERS)]  # fmt: skip
@@ -72,6 +72,7 @@ def test_payloads_arrive_intact_and_signed_including_after_a_bulk_replay(
             fencepost.start_receiver("faltering", "503,503,200"),
             "faltering",
             "stripe",
+            max_attempts=5,
             backoff_base_seconds=0.05,
         ),
         subscribe(api, broken, "broken", "prefixed"),

@@ -57,11 +57,11 @@ def site(make_site: Callable[..., Site]) -> Site:
 
 @pytest.fixture(scope="session")
 def live_site(make_site: Callable[..., Site]) -> Iterator[LiveSite]:
-    """A dashboard with a worker, and a receiver that answers each event with 404, then 200."""
+    """A dashboard with a worker, and a receiver that answers each event with 422, then 200."""
     allowed = {"FENCEPOST_ALLOW_HTTP": "1", "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}
     site = make_site("live_site", FENCEPOST_TENANT_ALLOW_NETWORKS="127.0.0.0/8", **allowed)
     with (
-        Receiver(in_turn(404, 200)) as receiver,
+        Receiver(in_turn(422, 200)) as receiver,
         Program(site.environ, site.log.with_name("worker"), name="w"),
     ):
         wait_for_workers(site.records.conn, 1)

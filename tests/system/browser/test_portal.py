@@ -107,7 +107,7 @@ def six_steps(frame, records, publish, details):
         follow(frame, button("Send test event"))
         expect(frame.get_by_test_id("test-result")).to_have_attribute("data-outcome", "delivered")
 
-        receiver.script = in_turn(Answer(404, body=b"No such route"))
+        receiver.script = in_turn(Answer(422, body=b"No such route"))
         event = publish()
         wait_for("DLQ")
 
@@ -118,7 +118,7 @@ def six_steps(frame, records, publish, details):
         if details == "All attempts":  # only a script loads the attempt into the line
             expect(line.locator(".headers > summary").first).to_have_css("display", "list-item")
         follow(frame, line.get_by_role("link", name=details))
-        shows("explanation", re.compile("your server answered 404", re.IGNORECASE))
+        shows("explanation", re.compile("your server answered 422", re.IGNORECASE))
         shows("answer", "No such route")
 
         receiver.script = in_turn(200)

@@ -100,7 +100,7 @@ def test_bulk_actions_finish_after_a_restore_into_another_cluster(
 ) -> None:
     use_transactions(other if has_higher_ids else server, 20_000)
     there = Commands(environ, other.url())
-    with Receiver(404) as receiver:
+    with Receiver(422) as receiver:
         with psycopg.connect(superuser_url) as db:
             subscribe(db, endpoint_keyring, receiver.url)
             publish(db, "a.b", 10)

@@ -136,7 +136,7 @@ def mixed(chance: random.Random) -> Callable[[Received], Answer]:
     """Return a script that succeeds, stalls, fails or drops the connection at random."""
     moods = [
         *([Answer(200)] * 3), *([Answer(200, delay=1.5), Answer(200, delay=0.8)] * 3),
-        Answer(503, delay=0.8), Answer(503), Answer(404), Answer(end="in_head"),
+        Answer(503, delay=0.8), Answer(503), Answer(422), Answer(end="in_head"),
         Answer(end="before_head", reset=True),
     ]  # fmt: skip
     guard = threading.Lock()

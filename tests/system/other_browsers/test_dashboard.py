@@ -74,7 +74,7 @@ def test_a_timeline_grows_without_a_reload(user, live, engine):
 
 def test_dead_letters_are_filtered_and_replayed(user, live, engine):
     name = f"{engine}_replay"
-    live.receiver.script = in_turn(404, 200)
+    live.receiver.script = in_turn(422, 200)
     subscriptions = {}
     for each, count in ((name, 3), (f"{engine}_other", 2)):
         subscriptions[each] = live.subscribe(each).id

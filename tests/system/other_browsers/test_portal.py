@@ -29,7 +29,7 @@ def test_the_portal_opens_in_a_tab_of_its_own(user, site, url, tenant):
 def test_a_frame_on_the_same_site_renews_its_login_and_replays(user, site, embed, tenant):
     records = site.records
     embed("same-site", tenant)
-    with Receiver(in_turn(404, 200)) as receiver:
+    with Receiver(in_turn(422, 200)) as receiver:
         user.type("[name=url]", receiver.url)
         records.conn.execute("DELETE FROM webhook_tenant_sessions")
         user.click("button", "Add endpoint")
@@ -41,7 +41,7 @@ def test_a_frame_on_the_same_site_renews_its_login_and_replays(user, site, embed
         user.click(".nav a", "Event log")
         user.click("[data-testid=line] summary", "invoice.paid")
         user.click("[data-testid=line] a", "All attempts")
-        user.sees("[data-testid=explanation]", "404")
+        user.sees("[data-testid=explanation]", "422")
         user.click("button", "Replay")
         user.sees("[data-testid=delivery-state]", "Delivered")
     eventually(lambda: user.evaluate("Math.abs(document.body.offsetHeight - innerHeight) <= 1"))

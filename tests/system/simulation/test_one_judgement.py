@@ -17,7 +17,7 @@ TENANTS = ("11", "12", "13", "14", "15")
 
 @pytest.fixture
 def world(new_small_world):
-    with new_small_world(has_guides_settings=True, dead_letter_days=None, workers=1) as world:
+    with new_small_world(dead_letter_days=None, workers=1) as world:
         for tenant in TENANTS:
             body = {"tenant": tenant, "contacts": [f"{tenant}@customer.test"]}
             world.calls.post("/tenants", json=body, status=201)

@@ -52,7 +52,7 @@ def shop(fresh_database, settings, endpoint_keyring, monkeypatch):
 
 def test_backfills_and_earlier_replay_drafts_skip_discarded_events(shop):
     shop.add()
-    shop.answer(AttemptResult(404))
+    shop.answer(AttemptResult(422))
     since = shop.simulation.now
     shop.publish(2)
     right = shop.publish(1, "c.d")

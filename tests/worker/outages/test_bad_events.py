@@ -40,7 +40,7 @@ def publish_bad_and_good(receivers, reply=UNAVAILABLE):
     ids=["500", "403", "timeout"],
 )
 def test_its_retries_open_nothing_once_another_event_is_accepted(receivers, reply):
-    receivers.add(retry_statuses=[403])
+    receivers.add()
     bad = publish_bad_and_good(receivers, reply)
     receivers.run(HOUR, every=600)
     assert receivers.requests_by_event[bad] == 7
@@ -128,7 +128,9 @@ def test_it_stays_quiet_when_a_batch_follows_its_outage(receivers):
 
 
 def test_the_replay_of_its_dead_letter_opens_nothing(receivers):
-    receivers.add(max_attempts=5)
+    receivers.add(
+        retry_preset=None, max_attempts=5, backoff_base_seconds=15, backoff_cap_seconds=3600
+    )
     bad = publish_bad_and_good(receivers)
     receivers.run(40)
     receivers.publish()

@@ -176,7 +176,7 @@ def test_local_errors_do_not_use_up_the_three_day_retry_period(receivers):
 def test_rejected_probes_come_once_a_minute(receivers):
     receivers.add()
     receivers.go_down(20)
-    receivers.answer(AttemptResult(404))
+    receivers.answer(AttemptResult(422))
     receivers.run(120, every=10)
     assert len(receivers.dead) == 2
     receivers.answer(OK)

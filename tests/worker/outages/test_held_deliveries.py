@@ -84,7 +84,7 @@ def test_incident_sends_no_notice_while_a_hold_prevents_recovery(receivers):
 
 def test_hold_that_affected_no_delivery_does_not_suppress_a_notice(receivers):
     receivers.add(tenant="acme")
-    receivers.answer(AttemptResult(404))
+    receivers.answer(AttemptResult(422))
     receivers.publish(10, tenant="acme")
     receivers.run(20)
     receivers.hold("*")

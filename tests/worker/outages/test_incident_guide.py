@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
-from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME
 from support.commands import Terminal, steps
 from support.manual import INCIDENT_STORIES, guide
 from support.outages import HOUR, OK, UNAVAILABLE
@@ -39,7 +38,7 @@ def customers_in(output):
 
 
 def test_guide_commands_work_during_a_receivers_outage(receivers, follow):
-    during, after, _ = STORIES["Their outage"]
+    during, after = STORIES["Their outage"]
     events = []
     for tenant, name in (("globex", "t0"), ("acme", "t1")):
         receivers.add(name=name, tenant=tenant)
@@ -51,23 +50,6 @@ def test_guide_commands_work_during_a_receivers_outage(receivers, follow):
     receivers.run(160)
     assert customers_in(follow(*after)) == ["t0"]
     assert receivers.arrivals.keys() == set(events)
-
-
-@pytest.mark.parametrize("takes_advice", [False, True])
-def test_an_ordered_endpoint_keeps_its_events_only_with_the_guides_advice(
-    receivers, follow, takes_advice
-):
-    schedule = {name: OPTIONS_BY_NAME[name].default for name in ("retry_preset", *BACKOFF_FIELDS)}
-    receivers.add(name="ledger", tenant="globex", ordered=True, **schedule)
-    if takes_advice:
-        follow(*STORIES["Their outage"][-1])
-    receivers.answer(UNAVAILABLE)
-    first = receivers.publish(1, "invoice.paid", "globex")
-    receivers.run(240, every=5)
-    second = receivers.publish(1, "invoice.paid", "globex")
-    receivers.answer(OK)
-    receivers.run(540, every=60)
-    assert list(receivers.arrivals) == (first + second if takes_advice else second)
 
 
 def test_guide_commands_work_during_a_proxy_outage(receivers, follow):

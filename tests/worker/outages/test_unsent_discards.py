@@ -95,7 +95,7 @@ def test_discard_waits_for_requests_in_flight_and_discards_the_failures(receiver
 
 def test_a_replay_stays_held_and_a_plain_discard_takes_only_what_it_counted(receivers, ctx):
     receivers.add()
-    receivers.answer(AttemptResult(404))
+    receivers.answer(AttemptResult(422))
     replayed = receivers.publish()
     receivers.run()
     receivers.answer(OK)

@@ -216,7 +216,7 @@ def test_c46_removing_a_subscription_dead_letters_retries_and_keeps_trails(
     db: Connection[Any], people: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     hour = {"backoff_base_seconds": 3600, "backoff_cap_seconds": 3600}
-    with Receiver(404) as receiver, run():
+    with Receiver(422) as receiver, run():
         sub, _ = subscribe(db, endpoint_keyring, receiver.url, **hour)
         publish(db, 2)
         eventually(lambda: states(db) == {"DLQ": 2})

@@ -112,7 +112,7 @@ def test_c37_each_refused_connection_is_recorded_as_a_failed_attempt(
 def test_c42_each_replay_by_hand_is_a_request_and_names_its_operator(
     db: Connection[Any], people: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
-    with Receiver(404) as receiver:
+    with Receiver(422) as receiver:
         subscribe(db, endpoint_keyring, receiver.url)
         publish(db, "a.b")
         for attempts, operator in enumerate(("dana", "eve"), 1):

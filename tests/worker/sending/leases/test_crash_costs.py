@@ -17,6 +17,8 @@ from fencepost.models import AttemptResult, ErrorClass
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.statistics.endpoints import read_ranked_failure_causes
+from fencepost.subscriptions import schedules
+from fencepost.subscriptions.options import SendingOptions
 from fencepost.worker import hooks
 from fencepost.worker.sending.in_flight import SUSPECT_CLAIM_INTERVAL_SECONDS
 from support.factories import (
@@ -325,7 +327,8 @@ def test_suspect_backs_off_and_is_dead_lettered_when_its_schedule_ends(db, attem
 
 @pytest.mark.parametrize("preset", sorted(RETRY_PRESETS))
 def test_suspect_is_retried_for_three_to_seven_days_under_each_preset(preset):
-    policy, rng = RetryPolicy(RETRY_PRESETS[preset].max_attempts, preset=preset), Random(1)
+    options = SendingOptions(**schedules.resolve({}, preset))
+    policy, rng = RetryPolicy.of(options, options.max_attempts), Random(1)
     waits = [
         crashes.backoff_after_lease_expiry(policy, expiries=n, crashes=n, random=rng)
         for n in range(40)
