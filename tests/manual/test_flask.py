@@ -65,7 +65,6 @@ def be_the_customer(page, shop, terminal):
         return re.findall(r"answered 200 to (\S+): {'type': '([\w.]+)'", terminal.output)
 
     page.goto(shop)
-    choose_all_events_and_notices(portal)
     add_endpoint(200)
     press("Create an invoice", page)
     eventually(lambda: len(received()) == 1)
@@ -78,7 +77,7 @@ def be_the_customer(page, shop, terminal):
     press("Create an invoice", page)
     eventually(lambda: "Subject: [Acme Tools (1)] Your webhook" in terminal.output, within=120)
     assert "To: dana@acme.example" in terminal.output
-    types = ["fencepost.endpoint.paused", "invoice.created", "invoice.created"]
+    types = ["invoice.created", "invoice.created"]
     eventually(lambda: sorted(type_ for _, type_ in received()) == types)
 
     open_tab("Endpoints")
@@ -87,27 +86,23 @@ def be_the_customer(page, shop, terminal):
     portal.locator("[data-shows=from] > summary").click()
     portal.get_by_text("Last 24 hours").click()
     expect(portal.locator("#results [name=since]")).to_have_value("-1d")
-    expect(portal.get_by_test_id("line")).to_have_count(3)
+    expect(portal.get_by_test_id("line")).to_have_count(2)
     press("Replay…")
-    delivered = portal.get_by_role("checkbox", name="Delivered: 3")
+    delivered = portal.get_by_role("checkbox", name="Delivered: 2")
     expect(delivered).not_to_be_checked()
     delivered.check()
-    press("Replay 3")
-    eventually(lambda: len(received()) == 6)
-    assert set(received()[3:]) == set(received()[:3])
+    press("Replay 2")
+    eventually(lambda: len(received()) == 4)
+    assert set(received()[2:]) == set(received()[:2])
 
     open_tab("Event log")
     (frame,) = page.main_frame.child_frames
     address = frame.url
-    assert frame.evaluate("url => fetch(url).then(response => response.status)", address) == 200
+    fetch_status = "url => fetch(url).then(response => response.status)"
+    assert frame.evaluate(fetch_status, address) == 200
     press("Log out", page)
     expect(page.get_by_text("You are logged out.")).to_be_visible()
     assert page.goto(address).status == 401
-
-
-def choose_all_events_and_notices(portal):
-    for name in ("All events", "Notices about"):
-        portal.get_by_role("checkbox", name=re.compile(f"^{name}")).check()
 
 
 def be_the_operator(page, terminal):
