@@ -15,8 +15,7 @@ _SIGNATURE: Final = (
     " signature_content signature_timestamp_header standard_signature"
 )
 _SETTINGS_BY_HEADING: Final = {
-    "Required": "database_url keys endpoint_keys secret_key",
-    "Recommended": "environment schema",
+    "Required": "database_url environment keys endpoint_keys secret_key",
     "Dashboard": "bind dashboard_url trusted_hosts proxy_hops keepalive_seconds"
     " dashboard_processes notice",
     "E-mail": "smtp_url mail_from alert_emails",
@@ -26,7 +25,7 @@ _SETTINGS_BY_HEADING: Final = {
     " outgoing_proxy_resolves outgoing_proxy_bypass legacy_ciphers",
     "Storage": "retention_days dead_letter_retention_days audit_retention_days keep_responses"
     " max_payload_bytes max_batch_bytes require_sealed rebuild_indexes replica_url"
-    " connection_limit",
+    " connection_limit schema",
     "Workers": "deadline_seconds connect_seconds concurrency max_in_flight_per_subscription"
     " max_bytes_in_flight lease_seconds transport doorbell worker_bind node_name log_format",
     "Your name on requests": "header_prefix event_type_header user_agent",
