@@ -16,6 +16,7 @@ from fencepost.bench.producer import publish_in_batches
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish, publish_event_batch
+from fencepost.store.connections import roles_of
 
 _BATCH: Final = 1000
 _LINE: Final = {
@@ -49,7 +50,7 @@ def main() -> None:
     with temporary_database(plan, say=print) as db:
         with db.connect("owner") as owner:
             owner.execute("CREATE TABLE invoices (id bigint PRIMARY KEY, paid boolean)")
-            owner.execute("GRANT INSERT ON invoices TO fencepost_producer")
+            owner.execute(f"GRANT INSERT ON invoices TO {roles_of(owner).producer}".encode())
         without, with_event = _transactions(db, plan, 1000 * scale)
         count = 30_000 * scale
         with db.connect("producer") as conn:

@@ -23,6 +23,7 @@ from fencepost.ids import uuid7
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_producer_settings, override_producer_settings
 from fencepost.store.publishing.schema_cache import JsonSchemaCache
+from fencepost.store.roles import USUAL_ROLES, Roles
 
 __all__ = ["NewEvent", "Producer", "Published"]
 
@@ -84,10 +85,10 @@ class Published(NamedTuple):
 
 
 class Installation(NamedTuple):
-    """Where a producer publishes, and the role that it needs there."""
+    """Where a producer publishes, and the roles there."""
 
     schema: str
-    role: str = "fencepost_producer"
+    roles: Roles = USUAL_ROLES
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from fencepost.relay import rows as outbox_rows
 from fencepost.settings.values import SEVERAL_INSTALLATIONS_MESSAGE
 from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import USUAL_ROLES, Roles
 from fencepost.traces import Trace
 
 log = logging.getLogger(__name__)
@@ -429,8 +430,9 @@ def _translate_database_errors(producer: Producer, installation: Installation) -
                 ) from error
             case PostgresErrorFields("42501", context=None):
                 raise SettingsError(
-                    "This login may not publish: as an administrator, run GRANT fencepost_producer"
-                    " TO the login. The transaction is aborted: roll it back."
+                    "This login may not publish: as an administrator, run GRANT"
+                    f" {installation.roles.producer} TO the login. The transaction is aborted: roll"
+                    " it back."
                 ) from error
             case _:
                 raise
@@ -454,10 +456,12 @@ def _read_payload_keys(
 
 def _find_installation(producer: Producer, database: object) -> StatementGenerator[list[bool]]:
     """Note the database's installation. Return which of its functions the login may call."""
-    ((schema, *rights),) = yield _SQL.read_installation, {"schema": producer.schema}
+    ((schema, prefix, *rights),) = yield _SQL.read_installation, {"schema": producer.schema}
     if schema is None:
         raise SettingsError(SEVERAL_INSTALLATIONS_MESSAGE)
-    producer.installations[database] = Installation(schema)
+    producer.installations[database] = Installation(
+        schema, Roles(prefix) if prefix else USUAL_ROLES
+    )
     return rights
 
 

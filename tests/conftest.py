@@ -280,6 +280,7 @@ def template(databases: Databases) -> str:
     if "TEST_CLUSTER" not in os.environ:
         databases.create(TEMPLATE, "template0")
     migrate(databases.url(TEMPLATE), "public", may_lack_roles=WITHOUT_ROLES)
+    databases.hide_installation(TEMPLATE)
     return TEMPLATE
 
 

@@ -32,6 +32,7 @@ from fencepost.store.connections import (
     translate_database_errors,
 )
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import Roles
 from fencepost.store.schema import migrate
 
 _INHERITED_ENV_SETTINGS: Final = (
@@ -126,6 +127,9 @@ def _temp_db_on_existing_server(url: str) -> Iterator[tuple[str, str]]:
         yield own_url, url
     finally:
         _execute_sql(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+        # Beside another installation, it had roles that are named after it.
+        roles = sql.SQL(", ").join(map(sql.Identifier, Roles(name).all))
+        _execute_sql(url, sql.SQL("DROP ROLE IF EXISTS {}").format(roles))
 
 
 def _check_database_name(url: str, name: str) -> None:

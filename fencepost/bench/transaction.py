@@ -37,7 +37,7 @@ from fencepost.bench.results import (
     PublishMethodResults,
 )
 from fencepost.local.processes import argv_exiting_with_parent
-from fencepost.store.connections import connect_without_role
+from fencepost.store.connections import connect_without_role, roles_of
 from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
@@ -81,7 +81,8 @@ def measure_transactional_publish(
 def prepare_database(conn: Connection[Any], plan: BenchmarkPlan, tenants: Sequence[str]) -> None:
     """Create the application's tables, and the old events of ``--aged``."""
     conn.execute(_SQL.create_application_tables)
-    conn.execute(_SQL.grant_application_tables)
+    producer = sql.Identifier(roles_of(conn).producer)
+    conn.execute(sql.SQL(_SQL.grant_application_tables).format(producer=producer))
     newest = max(0, plan.aged - _EVENTS_IN_HALF_A_BUCKET)
     for first, end in pairwise([*range(0, newest, _PREFILL_EVENTS_PER_BATCH), newest, plan.aged]):
         if first < end:

@@ -34,9 +34,10 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
 
 
 def format_finding(finding: DoctorFinding) -> str:
-    """Return a finding as one line."""
+    """Return a finding as one line, and below it any lines of its script."""
     fix = "" if finding.fix is None else f". Fix: {finding.fix}"
-    return escape_to_one_line(f"{finding.level:<7}  {finding.subject}: {finding.message}{fix}")
+    first = f"{finding.level:<7}  {finding.subject}: {finding.message}{fix}"
+    return "\n    ".join(map(escape_to_one_line, (first, *finding.script)))
 
 
 def _as_json(finding: DoctorFinding) -> dict[str, str | None]:
@@ -44,5 +45,5 @@ def _as_json(finding: DoctorFinding) -> dict[str, str | None]:
         "level": finding.level,
         "subject": finding.subject,
         "message": finding.message,
-        "mend": finding.fix,
+        "mend": finding.fix and "\n".join((finding.fix, *finding.script)),
     }

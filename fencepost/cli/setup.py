@@ -19,7 +19,7 @@ from fencepost.operations.checks.installation import run_all_checks
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings, host
 from fencepost.settings.database_url import parse_database_url
-from fencepost.store.connections import read_single_login, schema_of
+from fencepost.store.connections import read_single_login, roles_of, schema_of
 
 
 @click.command(
@@ -147,6 +147,7 @@ def _print_next_steps(settings: Settings, *, is_running: bool) -> None:
     url = settings.dashboard_url or dashboard_url_from_bind(settings)
     with open_cli_connection(settings, "dashboard") as conn:
         login = read_single_login(conn, schema_of(conn))
+        role = roles_of(conn).producer
         db = Session(conn, settings, "dashboard")
         is_first_login = first_access.add_admin_if_first_user(db)
         how = (
@@ -154,7 +155,7 @@ def _print_next_steps(settings: Settings, *, is_running: bool) -> None:
         )
         if is_first_login and sys.stdout.isatty():
             how = f"{url}/login/{first_access.issue_admin_link(db)}"
-    rights = f"the login {login}" if login else "a right: GRANT fencepost_producer TO its_login"
+    rights = f"the login {login}" if login else f"a right: GRANT {role} TO its_login"
     schema = f"  FENCEPOST_SCHEMA={settings.schema}\n" if settings.schema else ""
     keys = host.path_of("keys")
     state = "running" if is_running else "installed, but all of its services are disabled"

@@ -14,7 +14,7 @@ from fencepost.operations.connections import open_cli_connection
 from fencepost.operations.uninstall import drop_installation, list_objects_to_drop
 from fencepost.settings import Settings
 from fencepost.store.connections import schema_of, views_of
-from fencepost.store.installation import rights, uninstall
+from fencepost.store.installation import uninstall
 from fencepost.store.installation.objects import SchemaObject
 from fencepost.text import escape_to_one_line, requote
 
@@ -71,7 +71,7 @@ def _print_objects_to_drop(
     for name in sorted({schema, views_of(schema)} - {"public"}):
         click.echo(f"  the schema {name}, if it is empty then")
     if objects[0].has_roles:
-        click.echo(f"  the roles {', '.join(rights.ALL_ROLES)}, if nothing else uses them")
+        click.echo(f"  the roles {', '.join(objects[0].roles.all)}, if nothing else uses them")
     contents = uninstall.count_unsent_and_workers(conn)
     click.echo(
         f"Waiting events: {contents.waiting_events:,}, waiting deliveries:"

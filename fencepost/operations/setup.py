@@ -28,6 +28,7 @@ from fencepost.settings.secrets import read_or_create_secret
 from fencepost.settings.table import read_config_file
 from fencepost.store import connection_budget
 from fencepost.store.connections import connect_without_role, find_schema, translate_database_errors
+from fencepost.store.installation import own_roles, rights
 from fencepost.store.installation import setup as store
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
 
@@ -98,7 +99,7 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
             *_file_steps(choices, new),
             *_unit_steps(),
             _migration_step(choices, say, is_another=bool(installed) and not is_installed),
-            *_login_steps(conn, choices.owner_url),
+            *_login_steps(conn, choices.owner_url, schema),
             _start_step(_choose_services(limit, settings)),
         ]
 
@@ -289,10 +290,11 @@ def _migration_step(choices: Choices, say: Callable[[str], object], *, is_anothe
     return Step("Migrate the database", [command], migrate)
 
 
-def _login_steps(conn: Connection[Any], owner_url: str) -> Iterator[Step]:
+def _login_steps(conn: Connection[Any], owner_url: str, schema: str) -> Iterator[Step]:
     url = host.read_file("database-url")
     suffix = store.read_poolers_suffix(conn)
-    if not url and store.may_create_login(conn):
+    roles = own_roles.choose_roles(conn, schema)
+    if not url and rights.may_grant_roles(conn, roles):
         name = quote(store.find_free_login_name(conn) + suffix)
         url = _with_login(owner_url, name, token_hex(24))
         shown = _with_login(owner_url, name, "A_NEW_PASSWORD")
@@ -305,9 +307,9 @@ def _login_steps(conn: Connection[Any], owner_url: str) -> Iterator[Step]:
     options = conninfo_to_dict(url)
     name, password = str(options.get("user")).removesuffix(suffix), options.get("password")
     if password and name not in store.list_roles(conn) and not _can_connect(url):
-        statement = store.create_login_statement(name, "A_NEW_PASSWORD").as_string(conn)
+        statement = store.create_login_statement(name, "A_NEW_PASSWORD", roles).as_string(conn)
         by_hand = [f'psql "$(cat {host.path_of("owner-url")})" -c {shlex.quote(statement)}']
-        create = partial(_create_login, owner_url, name, str(password))
+        create = partial(_create_login, owner_url, schema, name, str(password))
         yield Step(f"Create the login {name} for the services", by_hand, create)
 
 
@@ -329,9 +331,9 @@ def _can_connect(url: str) -> bool:
     return True
 
 
-def _create_login(owner_url: str, name: str, password: str) -> None:
+def _create_login(owner_url: str, schema: str, name: str, password: str) -> None:
     with _connect(owner_url) as conn:
-        store.create_login(conn, name, password)
+        store.create_login(conn, name, password, own_roles.choose_roles(conn, schema))
 
 
 # The services

@@ -34,4 +34,5 @@ def drop_installation(settings: Settings, schema: str, *, is_forced: bool) -> li
         take_role(conn, "owner", schema)
         objects = list_objects_to_drop(conn, schema)
         uninstall.drop_installed_objects(conn, schema, objects, is_forced=is_forced)
-        return uninstall.drop_schemas_and_roles(conn, schema, has_roles=objects[0].has_roles)
+        roles = objects[0].roles if objects[0].has_roles else None
+        return uninstall.drop_schemas_and_roles(conn, schema, roles)

@@ -93,7 +93,7 @@ CREATE TABLE outbox (
     created_at timestamptz DEFAULT now());
 
 -- name: grant_application_tables
-GRANT INSERT ON invoices, outbox TO fencepost_producer;
+GRANT INSERT ON invoices, outbox TO {producer};
 
 -- name: add_old_events
 -- Insert events dated yesterday, each with an idempotency key and a reference.

@@ -273,6 +273,24 @@ OFFSET 0
           ORDER BY found.is_for_tests, found.has_usual_name DESC
           FETCH FIRST ROW WITH TIES) best)
 
+-- name: role_prefixes(schema)
+-- The prefix of each set of our roles whose owner role owns the installation (place 1), or has a right on its schema (2).
+-- The right is there before the first table, and after a restore without owners.
+(SELECT holder.place, left(holder.name, -length('_owner')) AS prefix
+   FROM pg_namespace home
+  CROSS JOIN LATERAL (SELECT 1 AS place, pg_get_userbyid(v.relowner)::text AS name
+                        FROM pg_class v WHERE v.relnamespace = home.oid AND v.relname = 'fencepost_schema_version'
+                      UNION
+                      SELECT 2, pg_get_userbyid(a.grantee)::text FROM aclexplode(home.nspacl) a) holder
+  WHERE home.nspname = {schema} AND holder.name ~ '^fencepost[a-z0-9_]*_owner$'
+    AND EXISTS (SELECT FROM pg_roles r   -- guard: a login may have such a name too
+                 WHERE r.rolname = left(holder.name, -length('owner')) || 'worker'
+                   AND (NOT r.rolcanlogin OR holder.name = 'fencepost_owner')))
+
+-- name: role_prefix(schema)
+-- What the names of an installation's roles begin with, or NULL if it has none yet.
+(SELECT held.prefix FROM {role_prefixes({schema})} held ORDER BY held.place, held.prefix LIMIT 1)
+
 -- name: single_login(views)
 -- The login that owns an installation without roles, or NULL. The argument names the schema of the tenants' views.
 (SELECT pg_get_userbyid(mark.relowner)::text

@@ -20,6 +20,7 @@ from fencepost.settings.values import SEVERAL_INSTALLATIONS_MESSAGE
 from fencepost.store.encodings import register_replacing_dumpers, unstorable_text_error
 from fencepost.store.pooling import is_transaction_pooled, server_pid
 from fencepost.store.queries import load_named_statements, to_json_bytes
+from fencepost.store.roles import USUAL_ROLES, Roles
 from fencepost.text import quote_name, requote
 
 DatabaseRole = Literal["owner", "worker", "dashboard", "producer"]
@@ -29,6 +30,7 @@ _SQL: Final = load_named_statements("connections.sql")
 STATEMENT_TIMEOUT: Final = timedelta(seconds=15)
 _MAX_IDENTIFIER_BYTES: Final = 63
 _schemas: Final[WeakKeyDictionary[Connection[Any], str]] = WeakKeyDictionary()
+_roles: Final[WeakKeyDictionary[Connection[Any], Roles]] = WeakKeyDictionary()
 
 _SESSION_TIMEOUT_SETTINGS: Final[Mapping[str, str]] = {
     "lock_timeout": "5s",
@@ -92,7 +94,7 @@ def connect(
     name: str = "fencepost",
     statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> Connection[Any]:
-    """Open an autocommit connection as ``fencepost_<role>``, with our session settings.
+    """Open an autocommit connection in one of our roles, with our session settings.
 
     The login must be a member of the role. ``name`` appears in ``pg_stat_activity``. Without
     ``schema``, it is that of the installation which is there.
@@ -185,7 +187,8 @@ def configure_database_session(
                 "An installation without roles cannot run through a pooler in transaction mode; set"
                 " FENCEPOST_DATABASE_URL to the database's own address."
             )
-        _require_session_settings(conn, {"role": f"fencepost_{role}", **settings})
+        _roles[conn] = read_roles(conn, schema) or USUAL_ROLES
+        _require_session_settings(conn, {"role": _roles[conn].of(role), **settings})
         return
     take_role(conn, role, schema)
     _set_session_settings(conn, {**_SETTINGS_RESET_TO_DEFAULT, **settings})
@@ -221,21 +224,36 @@ def read_single_login(conn: Connection[Any], schema: str) -> str | None:
     return cast("str | None", login)
 
 
+def read_roles(conn: Connection[Any], schema: str) -> Roles | None:
+    """Return an installation's roles, or None if it is not migrated or has none."""
+    ((prefix,),) = conn.execute(_SQL.read_role_prefix, {"schema": schema})
+    return Roles(prefix) if prefix else None
+
+
+def roles_of(conn: Connection[Any]) -> Roles:
+    """Return the roles of a connection's installation. For one of ours, this runs no query."""
+    return _roles.get(conn) or read_roles(conn, schema_of(conn)) or USUAL_ROLES
+
+
 def take_role(conn: Connection[Any], role: DatabaseRole, schema: str) -> None:
-    """Act as ``fencepost_<role>``, or as the owner of an installation without roles."""
-    name = read_single_login(conn, schema) or f"fencepost_{role}"
+    """Act in one of the installation's roles, or as the owner of an installation without roles."""
+    single_login = read_single_login(conn, schema)
+    roles = read_roles(conn, schema)
+    _roles[conn] = roles or USUAL_ROLES
+    name = single_login or _roles[conn].of(role)
     try:
         conn.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(name)))
-    except psycopg.errors.InvalidParameterValue as error:
-        raise SchemaError(
-            "This database has no Fencepost roles yet; run `fencepost migrate`. If the login cannot"
-            " create roles, add --without-roles."
-        ) from error
-    except psycopg.errors.InsufficientPrivilege as error:
+    except (psycopg.errors.InvalidParameterValue, psycopg.errors.InsufficientPrivilege) as error:
+        # Advise no grant then: the usual roles may be those of another installation.
+        if not (roles or single_login):
+            raise SchemaError(
+                f"The schema {schema} has no Fencepost roles yet; check any FENCEPOST_SCHEMA, or"
+                " run `fencepost migrate`. If the login cannot create roles, add --without-roles."
+            ) from error
         advice = f"run as an administrator: GRANT {name} TO {quote_name(conn.info.user)}"
         if role == "owner":
             advice = f"use the login that migrates. If this one is to migrate, {advice}"
-        if name != f"fencepost_{role}":
+        if single_login:
             advice = "this installation has no roles, so use that login"
         raise SettingsError(
             f"The login {conn.info.user!r} may not act as {name}; {advice}"
@@ -306,7 +324,8 @@ def confine_to_tenant(conn: Connection[Any], tenant: str, *, schema: str | None 
     schema = schema or schema_of(conn)
     views = views_of(schema)
     path = f'"{views}", "{schema}", pg_temp'
-    conn.execute(_SQL.confine_to_tenant, {"views": views, "path": path, "tenant": tenant})
+    params = {"views": views, "path": path, "tenant": tenant, "role": roles_of(conn).tenant}
+    conn.execute(_SQL.confine_to_tenant, params)
 
 
 def set_statement_timeout(conn: Connection[Any], limit: timedelta) -> None:
@@ -365,7 +384,7 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
     login, database = map(sql.Identifier, identity_rows[0])
     statements = []
     remedy = "Connect directly, or run as an administrator"
-    if wanted["role"] == "fencepost_owner" and "role" in wrong_settings:
+    if wanted["role"] == roles_of(conn).owner and "role" in wrong_settings:
         # The login that migrates may own the application's tables, and would lose its rights there.
         login = sql.Identifier("webhooks_admin")
         statements.append(sql.SQL("CREATE ROLE {} LOGIN").format(login))

@@ -31,15 +31,18 @@ from fencepost.store.connections import (
     choose_schema,
     configure_migration_session,
     connect_without_role,
+    read_roles,
     read_single_login,
+    roles_of,
     schema_of,
     take_role,
     translate_database_errors,
 )
-from fencepost.store.installation import ddl, grants, objects, rights, without_roles
+from fencepost.store.installation import ddl, grants, objects, own_roles, rights, without_roles
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import compression
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import USUAL_ROLES, Roles
 from fencepost.store.rows import fetch_column, fetch_value
 
 MISSING_GRANTS_MESSAGE = (
@@ -94,7 +97,7 @@ def migrate(
             if not may_be_another:
                 _refuse_another_installation(conn, schema)
             _check_can_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
-        rights.create_roles_and_schemas(conn, schema, may_lack_roles=may_lack_roles)
+        roles = _prepare_roles(conn, schema, say, may_lack_roles=may_lack_roles)
         with _explain_migration_errors(conn, schema):
             current = _detect_installed_revision(conn, schema)
             if current is not None and current > head_revision():
@@ -106,7 +109,7 @@ def migrate(
             if current is not None:
                 _refuse_fleet(conn)
                 _check_can_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
-                _restore_owners_and_grants(conn, schema, current, patience, say)
+                _restore_owners_and_grants(conn, schema, current, patience, say, roles=roles)
                 conn.execute(_SQL.insert_version_row_if_missing, {"revision": current})
             take_role(conn, "owner", schema)
             is_new = current is None or bool(fetch_value(conn, _SQL.is_being_installed))
@@ -120,6 +123,8 @@ def migrate(
                 conn.execute(_SQL.mark_installed)
             if not _list_replication_subscribers(conn, schema):
                 repairs.unpartition_trail(conn)
+            installed = objects.list_installed_objects(conn, schema, head_revision())
+            own_roles.revoke_former_roles(conn, schema, installed)
     return head_revision()
 
 
@@ -173,6 +178,19 @@ def _refuse_another_installation(conn: Connection[Any], schema: str) -> None:
             " installation, give the programs of each their FENCEPOST_SCHEMA, and run `fencepost"
             " migrate --another-installation`."
         )
+
+
+def _prepare_roles(
+    conn: Connection[Any], schema: str, say: Callable[[str], object], *, may_lack_roles: bool
+) -> Roles | None:
+    before = read_roles(conn, schema)
+    roles = rights.create_roles_and_schemas(conn, schema, may_lack_roles=may_lack_roles)
+    if roles and roles not in {before, USUAL_ROLES}:
+        say(
+            f"Note: this installation has its own roles, {roles.of('*')}, to keep it apart from the"
+            f" server's others. Its application needs: GRANT {roles.producer} TO its_login"
+        )
+    return roles
 
 
 def _refuse_fleet(conn: Connection[Any]) -> None:
@@ -311,7 +329,7 @@ def _explain_migration_errors(conn: Connection[Any], schema: str) -> Iterator[No
         owner = f"{misowned[0].owner!r}, who owns them now, or as " if misowned else ""
         raise SchemaError(
             f"The login {conn.info.user!r} lacks a right ({error.diag.message_primary}). The role"
-            f" fencepost_owner must own Fencepost's objects. Run `fencepost migrate` once as"
+            f" {roles_of(conn).owner} must own Fencepost's objects. Run `fencepost migrate` once as"
             f" {owner}a superuser."
         ) from error
 
@@ -348,10 +366,13 @@ def _restore_owners_and_grants(
     current: str,
     patience: timedelta,
     say: Callable[[str], object],
+    *,
+    roles: Roles | None,
 ) -> None:
     """Restore the objects' owners, then their grants. The connection is left in the owner role."""
-    schema_objects = objects.list_installed_objects(conn, schema, current)
-    owners_restored = grants.restore_object_ownership(conn, schema_objects, patience)
+    schema_objects = objects.list_installed_objects(conn, schema, current, due_roles=roles)
+    former = read_roles(conn, schema)
+    owners_restored = grants.restore_object_ownership(conn, schema_objects, patience, former=former)
     take_role(conn, "owner", schema)
     grants_restored = 0
     if current == head_revision():  # on an older schema, the pending migrations restore the grants
@@ -359,9 +380,11 @@ def _restore_owners_and_grants(
             grants_restored = grants.restore_grants(conn, schema_objects)
             without_roles.hide_tables(conn, schema, schema_objects)
     if owners_restored or grants_restored:
-        advice = " Each login that publishes needs: GRANT fencepost_producer TO login"
+        advice = (
+            f" Each login that publishes needs: GRANT {roles.producer} TO login" if roles else ""
+        )
         restored = f"Restored {owners_restored:,} owners and {grants_restored:,} grants."
-        say(restored if read_single_login(conn, schema) else restored + advice)
+        say(restored + advice)
 
 
 def _write_revision_to_pg_catalog(conn: Connection[Any], patience: timedelta) -> None:
@@ -445,9 +468,14 @@ def execute_sql(*names: str) -> Connection[Any]:
 
     conn = cast("Connection[Any]", op.get_bind().connection.driver_connection)
     ddl.limit_lock_waits(conn)
+    schema = _schema_being_migrated()
+    # Early revisions grant to the usual roles by name. For any others, grants.toml does that later.
+    has_usual_roles = read_roles(conn, schema) == USUAL_ROLES and not read_single_login(
+        conn, schema
+    )
     for name in names:
         statements = (resource_path("migrations") / "sql" / name).read_bytes()
-        if read_single_login(conn, _schema_being_migrated()):
+        if not has_usual_roles:
             statements = without_roles.omit_grants(statements)
         conn.execute(statements)
     return conn

@@ -311,8 +311,8 @@ BEGIN
         RETURN coalesce(NEW, OLD);
     END IF;
     -- The demo invents deliveries that are finished already.
-    IF TG_OP = 'INSERT' AND current_setting('role') = 'fencepost_owner' AND current_setting('fencepost.demo', true) = 'on'
-       AND NEW.worker_id IS NULL THEN
+    IF TG_OP = 'INSERT' AND current_setting('fencepost.demo', true) = 'on' AND NEW.worker_id IS NULL
+       AND current_setting('role') = (SELECT pg_get_userbyid(c.relowner) FROM pg_catalog.pg_class c WHERE c.oid = TG_RELID) THEN
         RETURN NEW;
     END IF;
     IF TG_OP = 'INSERT' THEN

@@ -13,7 +13,7 @@ import pytest
 import requests
 
 from fencepost.receiver import verify
-from fencepost.store.installation.rights import ALL_ROLES
+from fencepost.store.roles import USUAL_ROLES
 from support.hosting import VISITOR, Platform, read_only_variables
 from support.manual import guide
 from support.receiver import Answer, Receiver
@@ -73,7 +73,7 @@ def dba(server, name):
                     " GRANT CREATE ON DATABASE hosted TO schema_admin"
                 )
             elif name != "Heroku":  # as if it had created the roles, which this server has already
-                conn.execute(f"GRANT {', '.join(ALL_ROLES)} TO hosted WITH ADMIN OPTION")
+                conn.execute(f"GRANT {', '.join(USUAL_ROLES.all)} TO hosted WITH ADMIN OPTION")
             yield conn
         root.execute("DROP DATABASE hosted WITH (FORCE)")
         root.execute("DROP ROLE IF EXISTS hosted, schema_admin")

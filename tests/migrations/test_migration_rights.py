@@ -10,13 +10,14 @@ from psycopg.conninfo import make_conninfo
 from fencepost.errors import SchemaError
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.installation import rights
+from fencepost.store.roles import USUAL_ROLES
 from fencepost.store.schema import head_revision, migrate
 from support import ROOT
 
 
 @pytest.fixture
 def admin(server, fresh_database):
-    """The superuser of an empty database, on a server that has another installation."""
+    """The superuser of an empty database, on a server that has the roles already."""
     with fresh_database("template0") as url:
         name = psycopg.conninfo.conninfo_to_dict(url)["dbname"]
         with psycopg.connect(server.superuser_url(name), autocommit=True) as conn:
@@ -49,7 +50,7 @@ def refusal(admin, login, schema):
     [("public", "ownership of the schema public"), ("webhooks", "CREATE on the database")],
 )
 def test_non_owner_is_told_the_grants_needed_to_migrate(admin, login, schema, lacks):
-    admin.execute(f'GRANT {", ".join(rights.NON_TENANT_ROLES)} TO "{login}"')
+    admin.execute(f'GRANT {", ".join(USUAL_ROLES.for_logins)} TO "{login}"')
     named, statements = refusal(admin, login, schema)
     assert lacks in named
     assert "ROLE" not in named + statements
@@ -57,14 +58,14 @@ def test_non_owner_is_told_the_grants_needed_to_migrate(admin, login, schema, la
     assert migrate(url_of(admin, login), schema) == head_revision()
 
 
-def test_second_installation_on_a_server_is_told_the_role_grants_it_needs(admin, login):
+def test_a_login_that_did_not_create_the_roles_is_told_the_grants_it_needs(admin, login):
     is_16 = admin.info.server_version >= 160000  # before, CREATEROLE could grant any role
     admin.execute(f'ALTER ROLE "{login}" {"CREATEROLE" if is_16 else "NOCREATEROLE"}')
     admin.execute(f'ALTER DATABASE {admin.info.dbname} OWNER TO "{login}"')
     named, statements = refusal(admin, login, "webhooks")
     assert named.startswith("ADMIN OPTION on the fencepost roles" if is_16 else "CREATEROLE")
     assert statements == " ".join(
-        f'GRANT "{role}" TO "{login}";' for role in rights.NON_TENANT_ROLES
+        f'GRANT "{role}" TO "{login}";' for role in USUAL_ROLES.for_logins
     )
     admin.execute(statements.partition(";")[0])  # the owner's role is enough to migrate
     with psycopg.connect(url_of(admin, login), autocommit=True) as conn:

@@ -10,7 +10,7 @@ from psycopg import Connection, sql
 from psycopg.conninfo import make_conninfo
 
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.store.installation.rights import NON_TENANT_ROLES
+from fencepost.store.roles import USUAL_ROLES
 from fencepost.store.schema import migrate
 
 WORKER = {
@@ -225,7 +225,7 @@ def test_migrate_needs_no_createrole_when_the_roles_exist(
     server: EmbeddedServer, shop: str
 ) -> None:
     with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:
-        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(NON_TENANT_ROLES)}")
+        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(USUAL_ROLES.for_logins)}")
         conn.execute(f"ALTER DATABASE {shop} OWNER TO {shop}")
         migrate(make_conninfo(server.superuser_url(shop), options=f"-c role={shop}"))
         conn.execute(f"REASSIGN OWNED BY {shop} TO fencepost; DROP OWNED BY {shop}")

@@ -37,6 +37,17 @@ class Databases:
             f" STRATEGY FILE_COPY {options}"
         )
 
+    def hide_installation(self, name):
+        """Let a template's clones, and new installations beside them, each seem the server's only.
+
+        They all have the usual roles then, which the other roles' rows keep from being dropped.
+        """
+        self._conn.execute(
+            "DELETE FROM pg_shdepend WHERE refobjid = to_regrole('fencepost_owner')"
+            " AND dbid = (SELECT oid FROM pg_database WHERE datname = %s)",
+            [name],
+        )
+
     def search_webhooks(self, name):
         """Let a database's sessions find a new installation's tables without their schema."""
         self._conn.execute(f'ALTER DATABASE "{name}" SET search_path = "$user", public, webhooks')

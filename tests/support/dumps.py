@@ -17,8 +17,8 @@ from psycopg.conninfo import make_conninfo
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import packaged_bin_dir
 from fencepost.receiver import verify
-from fencepost.store.installation.rights import ALL_ROLES
 from fencepost.store.relay.sources import host_port_and_database, url_encryption_context
+from fencepost.store.roles import USUAL_ROLES
 from support.host_app import as_login, run
 from support.programs import RELEASES_FOLDER
 from support.receiver import Answer, Receiver
@@ -135,7 +135,7 @@ def _make_database(server, name):
 
 def _restore(file, url):
     admin = as_login(url, "postgres")
-    for role in set(ALL_ROLES) - set(run(admin, "SELECT rolname FROM pg_roles")):
+    for role in set(USUAL_ROLES.all) - set(run(admin, "SELECT rolname FROM pg_roles")):
         run(admin, f"CREATE ROLE {role}; GRANT {role} TO fencepost WITH ADMIN OPTION")
     command = [
         packaged_bin_dir() / "psql",

@@ -22,6 +22,8 @@ class DoctorFinding:
     subject: str
     message: str
     fix: str | None = None
+    script: tuple[str, ...] = ()
+    """The lines of SQL that the fix introduces."""
 
 
 ok: Final = partial(DoctorFinding, "ok")

@@ -13,7 +13,7 @@ from fencepost.operations.checks.findings import (
     problem,
     warning,
 )
-from fencepost.store.installation import grants, without_roles
+from fencepost.store.installation import grants, own_roles, without_roles
 from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
 from fencepost.store.installation.objects import (
@@ -22,6 +22,7 @@ from fencepost.store.installation.objects import (
     list_installed_objects,
 )
 from fencepost.store.repairs import BOTH_SCHEMAS_ADVICE
+from fencepost.store.roles import Roles
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
 from fencepost.text import requote
 
@@ -39,6 +40,8 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
     yield from differences or [ok("rights", "owners and grants are as declared")]
     if not objects[0].has_roles:
         yield ok("rights", f"there are no roles, so all programs run as {objects[0].due_owner}")
+    else:
+        yield _shared_roles_finding(conn, objects[0].roles, schema)
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
         is_shared = schema == "public" or bool(list_non_fencepost_tables(conn))
@@ -51,6 +54,29 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
             f"if it takes backups: GRANT pg_read_all_data TO {requote(role)}",
         )
     yield from _login_privilege_findings(grants.list_logins(conn, schema, objects))
+
+
+def _shared_roles_finding(conn: Connection[Any], roles: Roles, schema: str) -> DoctorFinding:
+    others = own_roles.list_other_users(conn, roles, schema)
+    if not others:
+        return ok("roles", f"only this installation has the roles {roles.of('*')}")
+    separation = own_roles.plan_separation(conn, roles, schema)
+    fix = (
+        "give one of them roles of its own. For this one, run in its database as an administrator:"
+    )
+    script = [
+        *separation.preparation,
+        "-- Of the following, run only those for this installation's logins:",
+        *separation.grants,
+        "-- Now run `fencepost migrate`, and restart this installation's workers and dashboards.",
+        "-- Of the following, run only those for logins that no other installation uses:",
+        *separation.revocations,
+    ]
+    message = (
+        f"this installation shares the roles {roles.of('*')} with {_join_first_few_names(others)},"
+        " so the logins of each can read and publish in the other"
+    )
+    return problem("roles", message, fix, tuple(map(requote, script)))
 
 
 def _login_privilege_findings(logins: Sequence[grants.LoginPrivileges]) -> Iterator[DoctorFinding]:
@@ -91,11 +117,12 @@ def _owner_and_grant_findings(
     if unhidden := without_roles.list_unhidden_tables(conn, schema, objects):
         message = f"tenants' requests are not kept from {_join_first_few_names(unhidden)}"
         yield problem("rights", message, fix)
-    if objects[0].has_roles and not grants.can_assume_tenant_role(conn):
-        message = "fencepost_dashboard lacks the role fencepost_tenant, so the portal fails"
+    roles = objects[0].roles
+    if objects[0].has_roles and not grants.can_assume_tenant_role(conn, roles):
+        message = f"{roles.dashboard} lacks the role {roles.tenant}, so the portal fails"
         yield problem("rights", message, fix)
-    if objects[0].has_roles and (roles := grants.list_roles_without_usage(conn, schema)):
-        yield problem("rights", f"the schema is closed to {_join_first_few_names(roles)}", fix)
+    if objects[0].has_roles and (barred := grants.list_roles_without_usage(conn, roles, schema)):
+        yield problem("rights", f"the schema is closed to {_join_first_few_names(barred)}", fix)
 
 
 def _direct_grant_finding(

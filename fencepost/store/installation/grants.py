@@ -18,8 +18,8 @@ from fencepost.resources import resource_path
 from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import ALEMBIC_VERSION_TABLE, SchemaObject
-from fencepost.store.installation.rights import ALL_ROLES, OWNER_ROLE, TENANT_ROLE
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import Roles
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 
 _SQL: Final = load_named_statements("installation/grants.sql")
@@ -70,7 +70,7 @@ def diff_against_grants_toml(conn: Connection[Any], objects: Sequence[SchemaObje
     declared = {grant for each in objects for grant in _toml_grants_on_object(each)}
     if conn.info.server_version < FIRST_VERSION_WITH_MAINTAIN:
         declared = {grant for grant in declared if grant.privilege != "MAINTAIN"}
-    foreign = {grant for grant in actual if grant.role not in {OWNER_ROLE, *_read_grants_toml()}}
+    foreign = {grant for grant in actual if grant.role not in {"PUBLIC", *grant.on.roles.all}}
     return GrantDiff(declared - actual, actual - declared - foreign, foreign)
 
 
@@ -91,11 +91,16 @@ def list_misowned_objects(objects: Sequence[SchemaObject]) -> list[SchemaObject]
 
 
 def restore_object_ownership(
-    conn: Connection[Any], objects: Sequence[SchemaObject], patience: timedelta
+    conn: Connection[Any],
+    objects: Sequence[SchemaObject],
+    patience: timedelta,
+    *,
+    former: Roles | None = None,
 ) -> int:
     """Give the objects back to the owner role, as the login. Return how many were changed.
 
-    Each change locks its table, so each has its own transaction. Publishing works in between.
+    Each change locks its table, so each has its own transaction. Publishing works in between,
+    for which the owner role of ``former`` roles keeps its rights until they are all revoked.
     """
     misowned = list_misowned_objects(objects)
     # Change the owner of fencepost_schema_version last, because list_installed_objects uses
@@ -111,8 +116,10 @@ def restore_object_ownership(
             if obj.owner != obj.due_owner and obj.kind != "STATISTICS":
                 conn.execute(f"GRANT ALL ON {_grant_target_sql(obj)} TO {owner}".encode())
     for obj in misowned:
-        statement = f"ALTER {obj.kind} {obj.address} OWNER TO {owner}".encode()
-        ddl.run_transaction_with_retries(conn, partial(conn.execute, statement), patience)
+        statement = f"ALTER {obj.kind} {obj.address} OWNER TO {owner}"
+        if former and obj.owner == former.owner and obj.kind != "STATISTICS":
+            statement += f"; GRANT ALL ON {_grant_target_sql(obj)} TO {former.owner}"
+        ddl.run_transaction_with_retries(conn, partial(conn.execute, statement.encode()), patience)
     return len(misowned)
 
 
@@ -135,16 +142,16 @@ def restore_grants(
     return count
 
 
-def can_assume_tenant_role(conn: Connection[Any]) -> bool:
+def can_assume_tenant_role(conn: Connection[Any], roles: Roles) -> bool:
     """Return whether the dashboard role is a member of the tenant role. A restore can lose that."""
-    query = "SELECT pg_has_role('fencepost_dashboard', to_regrole(%(tenant)s), 'MEMBER')"
-    return bool(fetch_value(conn, query, {"tenant": TENANT_ROLE}))
+    query = "SELECT pg_has_role(%(dashboard)s, to_regrole(%(tenant)s), 'MEMBER')"
+    return bool(fetch_value(conn, query, {"dashboard": roles.dashboard, "tenant": roles.tenant}))
 
 
-def list_roles_without_usage(conn: Connection[Any], schema: str) -> list[str]:
+def list_roles_without_usage(conn: Connection[Any], roles: Roles, schema: str) -> list[str]:
     """Return the roles of ours that may not use a schema that they need."""
     query = "SELECT has_schema_privilege(to_regrole(%(role)s), to_regnamespace(%(name)s), 'USAGE')"
-    needs = [*((role, schema) for role in ALL_ROLES), (TENANT_ROLE, views_of(schema))]
+    needs = [*((role, schema) for role in roles.all), (roles.tenant, views_of(schema))]
     return [
         role
         for role, name in needs
@@ -185,7 +192,11 @@ def _toml_grants_on_object(obj: SchemaObject) -> Iterator[Grant]:
             continue
         if section != "PUBLIC" and not obj.has_roles:
             continue
-        role = TENANT_ROLE if obj.is_for_tenants else section
+        role = (
+            obj.roles.tenant
+            if obj.is_for_tenants
+            else section.replace("fencepost", obj.role_prefix)
+        )
         for privilege, columns in _PRIVILEGE_PATTERN.findall(privileges.get(obj.name, "")):
             if not columns:
                 yield Grant(obj, role, privilege, None)

@@ -30,7 +30,7 @@ SELECT l.oid::regrole::text AS name,
 
 -- name: list_readers_missing_select
 -- The roles that default privileges let read new tables, but that cannot read Fencepost's.
--- Default privileges cover only the tables that one role creates, and fencepost_owner creates ours.
+-- Default privileges cover only the tables that one role creates, and the owner role creates ours.
 SELECT a.grantee::regrole::text
   FROM pg_default_acl d
  CROSS JOIN LATERAL aclexplode(d.defaclacl) a

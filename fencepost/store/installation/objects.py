@@ -15,6 +15,7 @@ from psycopg import Connection
 from fencepost.resources import resource_path
 from fencepost.store.connections import views_of
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import Roles
 from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("installation/objects.sql")
@@ -34,7 +35,7 @@ class SchemaObject:
 
     Attributes:
         address: its name for SQL, with the schema and any argument types.
-        due_owner: who should own it: ``fencepost_owner``, or the login if there are no roles.
+        single_login: the login that owns everything, if the installation has no roles.
         is_for_tenants: it is in the schema of the tenants' views.
         is_identity: it is an identity column's sequence, altered and dropped with its table.
     """
@@ -44,7 +45,8 @@ class SchemaObject:
     name: str
     address: str
     owner: str
-    due_owner: str
+    single_login: str | None
+    role_prefix: str
     is_for_tenants: bool
     is_identity: bool
     columns: Sequence[str] = field(compare=False)
@@ -52,7 +54,17 @@ class SchemaObject:
     @property
     def has_roles(self) -> bool:
         """Whether its installation has Fencepost's roles."""
-        return self.due_owner == "fencepost_owner"
+        return self.single_login is None
+
+    @property
+    def roles(self) -> Roles:
+        """Its installation's roles, if ``has_roles``."""
+        return Roles(self.role_prefix)
+
+    @property
+    def due_owner(self) -> str:
+        """Who should own it."""
+        return self.single_login or self.roles.owner
 
     @property
     def is_relation(self) -> bool:
@@ -65,9 +77,12 @@ class SchemaObject:
         return "TABLE" if self.kind.endswith("VIEW") else self.kind
 
 
-def list_installed_objects(conn: Connection[Any], schema: str, revision: str) -> list[SchemaObject]:
-    """Return the objects of an installation that is at ``revision``."""
+def list_installed_objects(
+    conn: Connection[Any], schema: str, revision: str, *, due_roles: Roles | None = None
+) -> list[SchemaObject]:
+    """Return the objects of an installation that is at ``revision``, and may get other roles."""
     params = {
+        "due_prefix": due_roles and due_roles.prefix,
         "schema": schema,
         "views": views_of(schema),
         "relations": list(_object_names_at_revision(revision, of_functions=False)),

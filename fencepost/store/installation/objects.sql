@@ -2,11 +2,17 @@
 
 -- name: list_installed_objects
 WITH
+installation AS (
+    SELECT {single_login(%(views)s)} AS single_login,
+           coalesce(%(due_prefix)s::text, found.prefix, 'fencepost') AS due_prefix,
+           to_regrole(found.prefix || '_owner') AS owner
+      FROM (SELECT {role_prefix(%(schema)s)} AS prefix) found
+),
 schemas AS (SELECT n.oid, n.nspname FROM pg_namespace n WHERE n.nspname IN (%(schema)s, %(views)s)),
 named AS (
     SELECT c.oid, c.relname, c.relowner
       FROM pg_class c JOIN schemas n ON n.oid = c.relnamespace
-     WHERE c.relname = ANY (%(relations)s) OR c.relowner = to_regrole('fencepost_owner')
+     WHERE c.relname = ANY (%(relations)s) OR c.relowner = (SELECT owner FROM installation)
 ),
 identities AS (
     SELECT d.objid AS oid FROM named t
@@ -26,7 +32,7 @@ found AS (
     UNION ALL
     SELECT p.oid, 'FUNCTION', p.pronamespace, p.proname, '(' || oidvectortypes(p.proargtypes) || ')', p.proowner, false
       FROM pg_proc p JOIN schemas n ON n.oid = p.pronamespace
-     WHERE p.proowner = to_regrole('fencepost_owner')
+     WHERE p.proowner = (SELECT owner FROM installation)
         OR (p.proname = ANY (%(functions)s)
             -- Skip another role's function that overloads one of our names.
             -- Taking ownership of it could let it run with our rights.
@@ -40,16 +46,16 @@ found AS (
 )
 SELECT f.oid, f.kind, f.name::text, quote_ident(n.nspname) || '.' || quote_ident(f.name) || f.arguments AS address,
        pg_get_userbyid(f.owner)::text AS owner, n.nspname = %(views)s AS is_for_tenants, f.is_identity,
-       coalesce({single_login(%(views)s)}, 'fencepost_owner') AS due_owner,
+       i.single_login, i.due_prefix AS role_prefix,
        ARRAY(SELECT a.attname::text FROM pg_attribute a WHERE a.attrelid = f.oid AND a.attnum > 0) AS columns
-  FROM found f JOIN schemas n ON n.oid = f.namespace
+  FROM found f JOIN schemas n ON n.oid = f.namespace CROSS JOIN installation i
  ORDER BY address
 
 -- name: list_name_clashes
 SELECT c.relname::text
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
  WHERE n.nspname = %(schema)s AND c.relname = ANY (%(relations)s)
-   AND c.relowner IS DISTINCT FROM to_regrole('fencepost_owner')
+   AND c.relowner IS DISTINCT FROM to_regrole({role_prefix(%(schema)s)} || '_owner')
  ORDER BY 1
 
 -- name: list_empty_types

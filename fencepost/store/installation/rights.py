@@ -1,7 +1,7 @@
 """The roles, schemas and rights that a migration needs before it can create anything.
 
-Roles belong to the whole server, so another installation may have created them. Managed servers
-have no superuser, so statements that the login may not run are listed for an administrator.
+Managed servers have no superuser, so statements that the login may not run are listed for an
+administrator.
 """
 
 import random
@@ -13,19 +13,10 @@ from typing import Any, Final, LiteralString, NamedTuple
 from psycopg import Connection, errors, sql
 
 from fencepost.errors import SchemaError
-from fencepost.store.connections import read_single_login, views_of
-from fencepost.store.installation import without_roles
+from fencepost.store.connections import read_roles, read_single_login, views_of
+from fencepost.store.installation import own_roles, without_roles
+from fencepost.store.roles import USUAL_ROLES, Roles
 from fencepost.text import requote
-
-NON_TENANT_ROLES: Final = (
-    "fencepost_owner",
-    "fencepost_worker",
-    "fencepost_dashboard",
-    "fencepost_producer",
-)
-OWNER_ROLE: Final = NON_TENANT_ROLES[0]
-TENANT_ROLE: Final = "fencepost_tenant"
-ALL_ROLES: Final = (*NON_TENANT_ROLES, TENANT_ROLE)
 
 _ROLE_EXISTS_SQL: Final = "SELECT FROM pg_roles WHERE rolname = %s"
 _SCHEMA_EXISTS_SQL: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
@@ -41,6 +32,12 @@ _HAS_SCHEMA_PRIVILEGE_SQL: Final = (
 _OWNS_INSTALLATION_SQL: Final = (
     "SELECT FROM pg_tables"
     " WHERE schemaname = %s AND tablename = 'fencepost_schema_version' AND tableowner = %s"
+)
+# Since PostgreSQL 16, CREATEROLE does not allow granting a role that another login has made.
+_MAY_GRANT_ROLE_SQL: Final = (
+    "SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR (rolcreaterole AND ("
+    " current_setting('server_version_num')::int < 160000"
+    " OR coalesce(pg_has_role(to_regrole(%s), 'MEMBER WITH ADMIN OPTION'), true))))"
 )
 _WITHOUT_ROLES_ADVICE: Final = " Where nobody may create or grant roles, add --without-roles."
 _PERMISSION_ERRORS: Final = (
@@ -65,8 +62,8 @@ class _SetupStep(NamedTuple):
 
 def create_roles_and_schemas(
     conn: Connection[Any], schema: str, *, may_lack_roles: bool = False
-) -> None:
-    """Create the roles and the schemas, as the login itself.
+) -> Roles | None:
+    """Create the roles and the schemas, as the login itself. Return the roles, if it has some.
 
     With ``may_lack_roles``, a login that can neither create nor use the roles goes without them.
     Such an installation stays so until a login that can have them migrates it.
@@ -80,34 +77,58 @@ def create_roles_and_schemas(
     single_login = read_single_login(conn, schema)
     # The services still run as the single login when an administrator gives them roles.
     members = dict.fromkeys([login, single_login or login])
-    failed_steps = _run_steps(conn, _iter_role_steps(conn, members))
-    could_lack_roles = bool(failed_steps) and _could_lack_roles(conn, login, schema)
+    roles = _claim_roles(conn, schema)
+    failed_steps = _run_steps(conn, _iter_role_steps(conn, roles, members))
+    could_lack_roles = bool(failed_steps) and _could_lack_roles(conn, roles, login, schema)
     if could_lack_roles and (may_lack_roles or single_login):
         _raise_if_required(
             conn, login, _run_steps(conn, _iter_own_schema_steps(conn, login, schema))
         )
         without_roles.mark(conn, schema)
-        return
-    failed_steps += _run_steps(conn, _iter_schema_steps(conn, schema))
+        return None
+    failed_steps += _run_steps(conn, _iter_schema_steps(conn, roles, schema))
     _raise_if_required(conn, login, failed_steps, _WITHOUT_ROLES_ADVICE if could_lack_roles else "")
     without_roles.unmark(conn, schema)
     # Grant pg_read_all_stats if the login may. Without it, our roles cannot see the age of other
     # logins' transactions.
     admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
     if _query_returns_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
-        _execute_if_permitted(
-            conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *NON_TENANT_ROLES[1:3])
-        )
+        grant = "GRANT pg_read_all_stats TO {}, {}"
+        _execute_if_permitted(conn, _sql_with_identifiers(grant, roles.worker, roles.dashboard))
+    return roles
 
 
-def _could_lack_roles(conn: Connection[Any], login: str, schema: str) -> bool:
+def may_grant_roles(conn: Connection[Any], roles: Roles) -> bool:
+    """Return whether this login may create these roles or another login, and grant them."""
+    return _query_returns_row(conn, _MAY_GRANT_ROLE_SQL, (roles.worker,))
+
+
+def _claim_roles(conn: Connection[Any], schema: str) -> Roles:
+    """Choose the roles so that two first migrations at once do not both take the usual ones.
+
+    No lock spans databases. So each leaves its mark first, and then looks for the other's.
+    """
+    roles = own_roles.choose_roles(conn, schema)
+    if roles != USUAL_ROLES or read_roles(conn, schema) or not may_grant_roles(conn, roles):
+        return roles
+    _run_steps(conn, iter([_create_role_step(roles.owner), _create_schema_step(conn, schema)]))
+    mark = _sql_with_identifiers("USAGE ON SCHEMA {}", schema)
+    owner = sql.Identifier(roles.owner)
+    _execute_if_permitted(conn, sql.SQL("GRANT {} TO {}").format(mark, owner))
+    if not own_roles.is_taken(conn, roles, schema):
+        return roles
+    _execute_if_permitted(conn, sql.SQL("REVOKE {} FROM {}").format(mark, owner))
+    return own_roles.name_own_roles(conn, schema)
+
+
+def _could_lack_roles(conn: Connection[Any], roles: Roles, login: str, schema: str) -> bool:
     """Return whether the login has none of our roles, and no installation here would lose them."""
     return not (
         any(
             _query_returns_row(conn, _IS_ROLE_MEMBER_SQL, (login, role, "MEMBER"))
-            for role in (OWNER_ROLE, "fencepost_worker", "fencepost_dashboard")
+            for role in (roles.owner, roles.worker, roles.dashboard)
         )
-        or _query_returns_row(conn, _OWNS_INSTALLATION_SQL, (schema, OWNER_ROLE))
+        or _query_returns_row(conn, _OWNS_INSTALLATION_SQL, (schema, roles.owner))
     )
 
 
@@ -131,21 +152,17 @@ def _raise_if_required(
         )
 
 
-def _iter_role_steps(conn: Connection[Any], logins: Iterable[str]) -> Iterator[_SetupStep]:
+def _iter_role_steps(
+    conn: Connection[Any], roles: Roles, logins: Iterable[str]
+) -> Iterator[_SetupStep]:
     # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
     # creator can grant it but cannot SET ROLE to it.
     is_16_or_later = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
     membership_kind = "SET" if is_16_or_later else "MEMBER"
-    existing = [role for role in ALL_ROLES if _query_returns_row(conn, _ROLE_EXISTS_SQL, (role,))]
-    for role in ALL_ROLES:
-        yield _SetupStep(
-            _sql_with_identifiers("CREATE ROLE {} NOLOGIN", role),
-            "CREATEROLE",
-            _ROLE_EXISTS_SQL,
-            (role,),
-        )
-    memberships = [(role, login) for login in logins for role in NON_TENANT_ROLES]
-    memberships.append((TENANT_ROLE, "fencepost_dashboard"))
+    existing = [role for role in roles.all if _query_returns_row(conn, _ROLE_EXISTS_SQL, (role,))]
+    yield from map(_create_role_step, roles.all)
+    memberships = [(role, login) for login in logins for role in roles.for_logins]
+    memberships.append((roles.tenant, roles.dashboard))
     for role, member in memberships:
         right = "CREATEROLE"
         if is_16_or_later and role in existing:
@@ -157,7 +174,7 @@ def _iter_role_steps(conn: Connection[Any], logins: Iterable[str]) -> Iterator[_
             (member, role, membership_kind),
             # The roles besides these two are granted only so that a small installation can use a
             # single login.
-            is_required=role in {OWNER_ROLE, TENANT_ROLE},
+            is_required=role in {roles.owner, roles.tenant},
         )
 
 
@@ -169,17 +186,22 @@ def _iter_own_schema_steps(conn: Connection[Any], login: str, schema: str) -> It
         yield _SetupStep(grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (login, name, "CREATE"))
 
 
-def _iter_schema_steps(conn: Connection[Any], schema: str) -> Iterator[_SetupStep]:
-    for name, users in ((schema, ALL_ROLES[1:]), (views_of(schema), (TENANT_ROLE,))):
+def _iter_schema_steps(conn: Connection[Any], roles: Roles, schema: str) -> Iterator[_SetupStep]:
+    for name, users in ((schema, roles.all[1:]), (views_of(schema), (roles.tenant,))):
         yield _create_schema_step(conn, name)
         right = _right_to_grant_on(conn, name)
-        grant = _sql_with_identifiers("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER_ROLE)
-        yield _SetupStep(grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (OWNER_ROLE, name, "CREATE"))
-        for role in (OWNER_ROLE, *users):
+        grant = _sql_with_identifiers("GRANT CREATE ON SCHEMA {} TO {}", name, roles.owner)
+        yield _SetupStep(grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (roles.owner, name, "CREATE"))
+        for role in (roles.owner, *users):
             grant = _sql_with_identifiers("GRANT USAGE ON SCHEMA {} TO {}", name, role)
             yield _SetupStep(
                 grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (role, name, "USAGE"), is_repeated=True
             )
+
+
+def _create_role_step(role: str) -> _SetupStep:
+    statement = _sql_with_identifiers("CREATE ROLE {} NOLOGIN", role)
+    return _SetupStep(statement, "CREATEROLE", _ROLE_EXISTS_SQL, (role,))
 
 
 def _create_schema_step(conn: Connection[Any], name: str) -> _SetupStep:

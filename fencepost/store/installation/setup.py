@@ -6,6 +6,7 @@ from typing import Any, Final, LiteralString
 from psycopg import Connection, errors, sql
 
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import Roles
 from fencepost.store.rows import fetch_column, fetch_value
 
 _SQL: Final = load_named_statements("installation/setup.sql")
@@ -41,11 +42,6 @@ def read_poolers_suffix(conn: Connection[Any]) -> str:
     return conn.info.user.removeprefix(login) if conn.info.user.startswith(login) else ""
 
 
-def may_create_login(conn: Connection[Any]) -> bool:
-    """Return whether this login may create another, and give it our roles."""
-    return bool(fetch_value(conn, _SQL.may_create_login))
-
-
 def list_roles(conn: Connection[Any]) -> list[str]:
     """Return the names of the server's roles and logins."""
     return fetch_column(conn, _SQL.list_roles)
@@ -58,20 +54,23 @@ def find_free_login_name(conn: Connection[Any]) -> str:
     return next(name for name in names if name not in taken)
 
 
-def create_login_statement(name: str, password: str) -> sql.Composed:
+def create_login_statement(name: str, password: str, roles: Roles) -> sql.Composed:
     """Return the statement that creates the services' login."""
-    return sql.SQL(_SQL.create_login).format(login=sql.Identifier(name), password=password)
+    names = sql.SQL(", ").join(map(sql.Identifier, (roles.worker, roles.dashboard, roles.producer)))
+    return sql.SQL(_SQL.create_login).format(
+        login=sql.Identifier(name), password=password, roles=names
+    )
 
 
-def create_login(conn: Connection[Any], name: str, password: str) -> None:
+def create_login(conn: Connection[Any], name: str, password: str, roles: Roles) -> None:
     """Create the services' login. The server gets a hash of the password, if it takes one."""
     hashed = conn.pgconn.encrypt_password(password.encode(), name.encode(), b"scram-sha-256")
     with conn.transaction():
         try:
             with conn.transaction():
-                conn.execute(create_login_statement(name, hashed.decode()))
+                conn.execute(create_login_statement(name, hashed.decode(), roles))
         except errors.InternalError_:  # as on Neon
-            conn.execute(create_login_statement(name, password))
+            conn.execute(create_login_statement(name, password, roles))
         if not fetch_value(conn, _SQL.may_everyone_connect):
             grant = sql.SQL("GRANT CONNECT ON DATABASE {} TO {}")
             conn.execute(grant.format(sql.Identifier(conn.info.dbname), sql.Identifier(name)))

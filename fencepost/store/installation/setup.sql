@@ -23,18 +23,11 @@ SELECT EXISTS (SELECT FROM webhook_workers w WHERE {may_worker_be_alive})
 -- name: read_login
 SELECT session_user::text
 
--- name: may_create_login
--- Since PostgreSQL 16, CREATEROLE does not allow granting a role that another login has made.
-SELECT me.rolsuper OR (me.rolcreaterole AND (
-           current_setting('server_version_num')::int < 160000
-           OR coalesce(pg_has_role(to_regrole('fencepost_worker'), 'MEMBER WITH ADMIN OPTION'), true)))
-  FROM pg_roles me WHERE me.rolname = current_user
-
 -- name: list_roles
 SELECT rolname::text FROM pg_roles
 
 -- name: create_login
-CREATE ROLE {login} LOGIN PASSWORD {password} IN ROLE fencepost_worker, fencepost_dashboard, fencepost_producer
+CREATE ROLE {login} LOGIN PASSWORD {password} IN ROLE {roles}
 
 -- name: may_everyone_connect
 SELECT has_database_privilege('public', current_database(), 'CONNECT')

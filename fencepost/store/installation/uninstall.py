@@ -9,8 +9,8 @@ from fencepost.errors import ConflictError
 from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl, without_roles
 from fencepost.store.installation.objects import SchemaObject
-from fencepost.store.installation.rights import ALL_ROLES
 from fencepost.store.queries import load_named_statements
+from fencepost.store.roles import Roles
 from fencepost.store.rows import fetch_all, fetch_column
 
 _SQL: Final = load_named_statements("installation/uninstall.sql")
@@ -82,21 +82,21 @@ def drop_installed_objects(
         ) from error
 
 
-def drop_schemas_and_roles(conn: Connection[Any], schema: str, *, has_roles: bool) -> list[str]:
+def drop_schemas_and_roles(conn: Connection[Any], schema: str, roles: Roles | None) -> list[str]:
     """Drop the schemas if empty and the roles if unused. Return a message for each that is kept."""
     conn.execute("RESET ROLE")
-    roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))
+    names = sql.SQL(", ").join(map(sql.Identifier, roles.all if roles else ()))
     messages = []
     for name in (views_of(schema), schema):
-        if has_roles:
+        if roles:
             _execute_or_explain_refusal(
-                conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles
+                conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), names
             )
         if name == "public":
             continue
         if reason := _execute_or_explain_refusal(conn, "DROP SCHEMA {}", sql.Identifier(name)):
             messages.append(f"The schema {name} stays: {reason}.")
-    if has_roles and (reason := _execute_or_explain_refusal(conn, "DROP ROLE {}", roles)):
+    if roles and (reason := _execute_or_explain_refusal(conn, "DROP ROLE {}", names)):
         messages.append(f"The roles stay: {reason}.")
     return messages
 

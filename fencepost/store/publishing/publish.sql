@@ -15,9 +15,9 @@ SELECT FROM webhook_publish_settings;
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
 -- name: read_installation
--- Its schema, and whether the login may call these functions. A database at an older revision lacks them, and
+-- Its schema, its roles, and whether the login may call these functions. A database at an older revision lacks them, and
 -- some logins are only allowed to publish.
-SELECT chosen.name,
+SELECT chosen.name, {role_prefix(chosen.name)},
        bool_or(p.proname = 'webhook_worker_keys'),
        bool_or(p.proname = 'webhook_refusing_schema'),
        bool_or(p.proname = 'webhook_is_compressing')

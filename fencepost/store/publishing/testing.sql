@@ -16,7 +16,7 @@ SELECT obj_description(c.oid, 'pg_class') = 'fencepost.testing'
 SELECT c.relname::text
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
  WHERE n.nspname = current_schema() AND c.relkind IN ('r', 'p') AND NOT c.relispartition
-   AND c.relowner = 'fencepost_owner'::regrole   -- the application may have tables in this schema
+   AND c.relowner = {our_owner}   -- the application may have tables in this schema
    AND (c.relname = 'webhook_events'
         OR EXISTS (SELECT FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attname IN ('event_id', 'delivery_id')))
  ORDER BY c.relname = 'webhook_erasures', c.relname;   -- last, as triggers on the outboxes can add rows to it

@@ -65,8 +65,11 @@ def test_every_object_in_the_declared_grants_exists(conn):
 
 
 def test_every_object_is_recognised_under_another_owner(superuser):
-    before = {each.address for each in list_installed_objects(superuser, "public", head_revision())}
-    superuser.execute("REASSIGN OWNED BY fencepost_owner TO postgres")
+    objects = list_installed_objects(superuser, "public", head_revision())
+    before = {each.address for each in objects}
+    for each in objects:
+        if not each.is_identity:
+            superuser.execute(f"ALTER {each.kind} {each.address} OWNER TO postgres")
     superuser.execute("CREATE TABLE webhook_logs (id serial)")
     assert {
         each.address for each in list_installed_objects(superuser, "public", head_revision())

@@ -17,15 +17,19 @@ def test_uninstall_leaves_the_database_as_it_was_before_migrate(guest, start_ser
     run(url, f"{INVOICES}; CREATE TABLE webhook_logs AS SELECT 7 AS id")
     without_us = dump(url)
     guest.command(url, "migrate", schema="other")
-    with_one = dump(url)
+    with_one, its_roles = dump(url), set(run(url, ROLES))
     guest.command(url, "migrate", "--another-installation", schema="public")
     guest.move_in(url)
 
-    assert "The roles stay" in guest.command(url, "uninstall", "--yes").stdout
-    assert dump(url) == with_one
+    guest.command(url, "uninstall", "--yes")
+    assert (dump(url), set(run(url, ROLES))) == (with_one, its_roles)
     guest.command(url, "uninstall", "--yes")
     assert dump(url) == without_us
     assert run(url, ROLES) == []
+
+
+def test_uninstall_keeps_the_roles_that_another_installation_shares(guest, db_url):
+    assert "The roles stay" in guest.command(db_url, "uninstall", "--yes").stdout
 
 
 def test_uninstall_drops_nothing_in_a_dry_run_or_without_yes(guest, db_url):
