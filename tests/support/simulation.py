@@ -206,18 +206,22 @@ class Simulation:
             conn.execute("SET plan_cache_mode = force_generic_plan")
             conn.prepare_threshold = 0
             conn.prepared_max = None
+        # Only the first worker is given these, so that the others must follow the installation.
+        lacking = {"retention_days": None, "alert_emails": None} if number else {}
         worker = self._make_worker(
             self._settings(
                 self.url,
                 keys=",".join(self.keys),
                 lease_seconds=LEASE,
                 deadline_seconds=DEADLINES[number % 2],
+                **lacking,
             ),
             self._links[-1],
             name=name,
             clock=lambda: self._seconds,
             rng=self._rng,
             on_request=lambda request: self.witness.see(worker.worker_id, request),
+            follows_choices=True,
         )
         return worker
 

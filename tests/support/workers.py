@@ -96,6 +96,7 @@ class SteppedWorker(Worker):
         link: the database connection that all steps share.
         clock: returns monotonic seconds.
         rng: the source of retry jitter and claim order.
+        follows_choices: whether it stores its settings, and takes those that it lacks.
         on_request: as for ``FakeTransport``.
     """
 
@@ -108,6 +109,7 @@ class SteppedWorker(Worker):
         clock: Callable[[], float],
         rng: random.Random,
         on_request: Callable[[OutgoingRequest], None],
+        follows_choices: bool = False,
     ) -> None:
         self.steps: dict[str, StepFunction] = {}
         self.transport = FakeTransport(on_request)
@@ -117,6 +119,11 @@ class SteppedWorker(Worker):
             patch("fencepost.worker.worker.random.SystemRandom", lambda: rng),
         ):
             super().__init__(settings, name=name, transport=self.transport)
+            if follows_choices:
+                with link.borrow() as conn:
+                    self._in_force.refresh(conn, may_store=True)
+                if self._in_force.current != settings:
+                    self._assemble(self._in_force.current, self.transport)
         with link.borrow() as conn:
             environment.record_environment_if_accepted(conn, settings.environment)
 
