@@ -27,6 +27,7 @@ from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, 
 from fencepost.models import Delivery, ErrorClass, Event
 from fencepost.shapes import Key
 from fencepost.store.configuration.secrets import unseal_urls
+from fencepost.store.history.events import PayloadWithheldError
 from fencepost.store.history.timelines import (
     StoredResponse,
     decrypt_response,
@@ -189,6 +190,8 @@ def payload_template_context(event: Event, reveal: Callable[[], bytes]) -> dict[
         return {"event": event}
     try:
         content = prepare_body_for_display(reveal(), BodyDecodingHints(event.content_type))
+    except PayloadWithheldError as error:
+        return {"event": event, "withheld": str(error)}
     except (ConflictError, NotFoundError) as error:
         if is_portal_request():
             return {"event": event, "is_unreadable": True}

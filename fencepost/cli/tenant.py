@@ -333,8 +333,9 @@ def remove(tenant: str, *, yes: bool) -> None:
     """Remove a tenant and permanently erase its data.
 
     Ends its tokens, sessions and deliveries, and erases its payloads, references, endpoints and
-    stored responses. Timelines and the audit log are kept. Deliveries to subscriptions for every
-    tenant finish first. Later events are refused until it is created again.
+    stored responses. Timelines and the audit log stay, without its name and its people. Deliveries
+    to subscriptions for every tenant finish first. Later events are refused until it is created
+    again.
     """
     with open_session() as db:
         store.require_tenant_or_its_data(db.conn, tenant)

@@ -18,7 +18,11 @@ from fencepost.operations.header_parts import read_placeholder_values
 from fencepost.shapes import convert
 from fencepost.store.history import listen
 from fencepost.store.history.audit import write_audit_entry
-from fencepost.store.history.events import read_decrypted_payload, read_decrypted_refs
+from fencepost.store.history.events import (
+    PayloadWithheldError,
+    read_decrypted_payload,
+    read_decrypted_refs,
+)
 from fencepost.store.sending.bodies import ExpressionTrialResult, try_expressions_on_event
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.options import SendingOptions
@@ -106,6 +110,8 @@ class Listener:
                 refs = read_decrypted_refs(conn, keyring, event.id) if with_refs else {}
             except NotFoundError:
                 payload = "its payload was erased"
+            except PayloadWithheldError:
+                payload = "it is on hold or was discarded"
             except UndecryptableError:
                 payload = "its payload cannot be decrypted"
             except KeyUnavailableError as error:

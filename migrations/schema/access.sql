@@ -158,7 +158,7 @@ CREATE VIEW public_fencepost_tenant.webhook_tenant_tokens AS
     created_by,
     parent_id
    FROM webhook_tenant_tokens
-  WHERE (tenant = fencepost_tenant())
+  WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_tenant_tokens ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_tenant_tokens TO fencepost_tenant;
@@ -256,6 +256,7 @@ CREATE INDEX webhook_operator_actions_replays ON webhook_operator_actions USING 
 CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_operator_actions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_operator_actions ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE CONSTRAINT TRIGGER webhook_operator_actions_doorbell AFTER INSERT ON webhook_operator_actions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION webhook_ring();
+CREATE TRIGGER webhook_operator_actions_late BEFORE INSERT ON webhook_operator_actions FOR EACH ROW WHEN (((new.tenant IS NOT NULL) OR (new.action ^@ 'tenant.'::text))) EXECUTE FUNCTION webhook_erase_late_entry();
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_operator_actions FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_operator_actions_id_seq');
 ALTER TABLE webhook_operator_actions ENABLE REPLICA TRIGGER webhook_sequence;
 GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_worker;
@@ -275,7 +276,7 @@ CREATE VIEW public_fencepost_tenant.webhook_operator_actions AS
     address,
     tenant
    FROM webhook_operator_actions
-  WHERE (tenant = fencepost_tenant())
+  WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_operator_actions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_operator_actions TO fencepost_tenant;

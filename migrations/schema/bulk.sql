@@ -76,7 +76,7 @@ CREATE VIEW public_fencepost_tenant.webhook_replays AS
     paused_reason,
     tenant
    FROM webhook_replays
-  WHERE (tenant = fencepost_tenant())
+  WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_replays ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_replays TO fencepost_tenant;
@@ -286,7 +286,7 @@ CREATE VIEW public_fencepost_tenant.webhook_published_events AS
    FROM webhook_published_events e
   WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
            FROM public_fencepost_tenant.webhook_subscriptions s
-          WHERE (s.id = e.only_subscription_id))));
+          WHERE (s.id = e.only_subscription_id))) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_events TO fencepost_tenant;
 
 
@@ -324,7 +324,7 @@ CREATE VIEW public_fencepost_tenant.webhook_backfill_events AS
     tenant,
     created_at
    FROM webhook_backfill_events
-  WHERE (tenant = fencepost_tenant());
+  WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_backfill_events TO fencepost_tenant;
 
 
@@ -383,7 +383,7 @@ CREATE VIEW public_fencepost_tenant.webhook_discards AS
     finished_at,
     tenant
    FROM webhook_discards
-  WHERE (tenant = fencepost_tenant())
+  WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_discards ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_discards TO fencepost_tenant;
@@ -425,6 +425,69 @@ CREATE VIEW webhook_discarded_events AS
   WHERE ((r.state = ANY (ARRAY['RUNNING'::text, 'DONE'::text, 'FAILED'::text])) AND ((r.state = 'RUNNING'::text) OR (r.until <= fencepost_now())));
 GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_worker;
+
+
+-- The events that an operator has kept from their tenant, by discarding its deliveries before any endpoint answered.
+CREATE VIEW webhook_retracted_events AS
+ SELECT id AS event_id
+   FROM webhook_events e
+  WHERE ( SELECT (bool_and(
+                CASE
+                    WHEN (d.discarded_at IS NULL) THEN false
+                    ELSE (( SELECT true
+                       FROM webhook_delivery_attempts a
+                      WHERE ((a.delivery_id = d.id) AND (a.http_status_code IS NOT NULL))
+                     LIMIT 1) IS NULL)
+                END) AND bool_or(
+                CASE
+                    WHEN (d.dead_reason ^@ 'discarded'::text) THEN (( SELECT true
+                       FROM webhook_discards own
+                      WHERE ((own.tenant = d.tenant) AND (d.dead_reason = ('discarded: '::text || own.reason)) AND ((d.discarded_at >= own.started_at) AND (d.discarded_at <= COALESCE(own.finished_at, 'infinity'::timestamp with time zone))))
+                     LIMIT 1) IS NULL)
+                    ELSE NULL::boolean
+                END))
+           FROM ( SELECT d_1.id,
+                    d_1.tenant,
+                    d_1.discarded_at,
+                    d_1.dead_reason
+                   FROM webhook_deliveries d_1
+                  WHERE (d_1.event_id = e.id)
+                 OFFSET 0) d
+          WHERE (d.tenant = e.tenant));
+GRANT SELECT ON TABLE webhook_retracted_events TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_retracted_events TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_retracted_events AS
+ SELECT event_id
+   FROM webhook_retracted_events r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_published_events e
+          WHERE (e.id = r.event_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_retracted_events TO fencepost_tenant;
+
+
+-- The events whose payload and references their tenant may not read: those, and the undelivered ones that a hold or a discard of unsent events covers.
+CREATE VIEW webhook_withheld_events AS
+ SELECT id AS event_id
+   FROM webhook_published_events e
+  WHERE
+        CASE
+            WHEN (fencepost_is_held(event_type, ( SELECT webhook_held_types() AS webhook_held_types)) OR is_discarded) THEN (( SELECT true
+               FROM ( SELECT d_1.id,
+                        d_1.tenant
+                       FROM webhook_deliveries d_1
+                      WHERE (d_1.event_id = e.id)
+                     OFFSET 0) d
+              WHERE ((d.tenant = e.tenant) AND ( SELECT true
+                       FROM webhook_delivery_attempts a
+                      WHERE ((a.delivery_id = d.id) AND (a.state = 'DELIVERED'::text))
+                     LIMIT 1))
+             LIMIT 1) IS NULL)
+            ELSE ( SELECT true
+               FROM webhook_retracted_events r
+              WHERE (r.event_id = e.id))
+        END;
 
 
 -- Gives a rule the state of its discard.

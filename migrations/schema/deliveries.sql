@@ -136,7 +136,7 @@ CREATE VIEW public_fencepost_tenant.webhook_deliveries AS
     deferred_until,
     first_due_at
    FROM webhook_deliveries
-  WHERE (tenant = fencepost_tenant())
+  WHERE ((tenant = fencepost_tenant()) AND ((id < ( SELECT fencepost_uuid7_floor(webhook_tenant_since()) AS fencepost_uuid7_floor)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_deliveries ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
@@ -310,9 +310,11 @@ CREATE VIEW public_fencepost_tenant.webhook_bodies AS
     content_type,
     sealed
    FROM webhook_bodies r
-  WHERE ( SELECT true
+  WHERE (( SELECT true
            FROM public_fencepost_tenant.webhook_deliveries d
-          WHERE (d.id = r.delivery_id));
+          WHERE (d.id = r.delivery_id)) AND (( SELECT true
+           FROM webhook_withheld_events w
+          WHERE (w.event_id = r.event_id)) IS NULL));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_bodies TO fencepost_tenant;
 
 

@@ -73,7 +73,7 @@ CREATE VIEW public_fencepost_tenant.webhook_events AS
            FROM public_fencepost_tenant.webhook_subscriptions s
           WHERE (s.id = e.only_subscription_id))) AND ((event_type <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[])) OR ( SELECT bool_or((d.tenant = e.tenant)) AS bool_or
            FROM webhook_deliveries d
-          WHERE (d.event_id = e.id))));
+          WHERE (d.event_id = e.id))) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
 GRANT UPDATE (erased_at)
     ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
@@ -96,7 +96,12 @@ GRANT SELECT,DELETE ON TABLE webhook_payloads TO fencepost_dashboard;
 CREATE VIEW public_fencepost_tenant.webhook_payloads AS
  SELECT event_id,
     key_id,
-    sealed
+        CASE
+            WHEN (( SELECT true
+               FROM webhook_withheld_events w
+              WHERE (w.event_id = r.event_id)) IS NULL) THEN sealed
+            ELSE NULL::bytea
+        END AS sealed
    FROM webhook_payloads r
   WHERE ( SELECT true
            FROM public_fencepost_tenant.webhook_events e
@@ -128,9 +133,11 @@ CREATE VIEW public_fencepost_tenant.webhook_references AS
     sealed,
     retry_at
    FROM webhook_references r
-  WHERE ( SELECT true
+  WHERE (( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id));
+          WHERE (e.id = r.event_id)) AND (( SELECT true
+           FROM webhook_withheld_events w
+          WHERE (w.event_id = r.event_id)) IS NULL));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_references TO fencepost_tenant;
 
 
@@ -156,7 +163,9 @@ CREATE VIEW public_fencepost_tenant.webhook_hashed_references AS
    FROM webhook_hashed_references r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)));
+          WHERE (e.id = r.event_id)) AND (( SELECT true
+           FROM webhook_withheld_events w
+          WHERE (w.event_id = r.event_id)) IS NULL));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_hashed_references TO fencepost_tenant;
 
 
@@ -182,9 +191,11 @@ CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
            FROM webhook_reference_hashes
           WHERE (webhook_reference_hashes.tenant = fencepost_tenant())
           ORDER BY webhook_reference_hashes.event_id DESC) r
-  WHERE ( SELECT true
+  WHERE (( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id));
+          WHERE (e.id = r.event_id)) AND (( SELECT true
+           FROM webhook_withheld_events w
+          WHERE (w.event_id = r.event_id)) IS NULL));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_hashes TO fencepost_tenant;
 
 

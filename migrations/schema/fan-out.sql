@@ -52,7 +52,12 @@ CREATE VIEW public_fencepost_tenant.webhook_tenant_outbox AS
  SELECT id,
     event_id,
     tenant,
-    payload,
+        CASE
+            WHEN (( SELECT true
+               FROM webhook_withheld_events w
+              WHERE (w.event_id = r.event_id)) IS NULL) THEN payload
+            ELSE NULL::bytea
+        END AS payload,
     created_at
    FROM webhook_tenant_outbox r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
@@ -96,7 +101,12 @@ CREATE VIEW public_fencepost_tenant.webhook_outboxes AS
  SELECT id,
     event_id,
     tenant,
-    payload,
+        CASE
+            WHEN (( SELECT true
+               FROM webhook_withheld_events w
+              WHERE (w.event_id = r.event_id)) IS NULL) THEN payload
+            ELSE NULL::bytea
+        END AS payload,
     created_at
    FROM webhook_outboxes r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true

@@ -125,7 +125,7 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     excused_at,
     whose
    FROM webhook_incidents i
-  WHERE (tenant = fencepost_tenant());
+  WHERE ((tenant = fencepost_tenant()) AND ((began_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incidents TO fencepost_tenant;
 
 
@@ -515,7 +515,7 @@ CREATE VIEW public_fencepost_tenant.webhook_mail AS
             ELSE NULL::text
         END AS last_error
    FROM webhook_mail m
-  WHERE (tenant = fencepost_tenant());
+  WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_mail TO fencepost_tenant;
 
 

@@ -176,7 +176,7 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     off_periods,
     import_ids
    FROM webhook_subscriptions
-  WHERE (tenant = fencepost_tenant())
+  WHERE ((tenant = fencepost_tenant()) AND ((removed_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_subscriptions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_subscriptions TO fencepost_tenant;
@@ -327,6 +327,8 @@ DECLARE
     -- The true time is unknown. Take one well before every event that waits, also in a source or an open transaction.
     early timestamptz;
 BEGIN
+    -- A tenant that reuses an id sees only what is newer than itself, so an earlier time would show it too much.
+    UPDATE webhook_tenants t SET recreated_at = fencepost_now() WHERE t.recreated_at > fencepost_now();
     IF NOT EXISTS (SELECT FROM webhook_subscriptions s WHERE greatest(s.created_at, s.types_since, s.tenant_since) > fencepost_now())
        AND NOT EXISTS (SELECT FROM webhook_discard_rules r WHERE r.until > fencepost_now()) THEN
         RETURN;

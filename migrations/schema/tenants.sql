@@ -18,6 +18,7 @@ CREATE TABLE webhook_tenants (
     name text,
     is_name_fixed boolean DEFAULT false NOT NULL,
     portal_contacts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    recreated_at timestamp with time zone,
     CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT rate_is_positive CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT tenant_form CHECK (fencepost_is_tenant(id))
@@ -61,25 +62,198 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenants TO fencepost_tenant;
 
 
--- Erases a removed tenant's name, also from alerts and the operators' sent mail, and its portal contacts.
+-- Erases a removed tenant's name and portal contacts, and calls the next function.
 CREATE FUNCTION webhook_erase_name() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
-DECLARE
-    suffix text := format(' (%s)', OLD.id);
 BEGIN
-    -- They are found by the id, because the name may have changed since.
-    UPDATE webhook_alerts a SET note = 'tenant ' || OLD.id || split_part(a.note, suffix, -1)
-     WHERE a.kind = 'tenant.paused' AND strpos(a.note, suffix) > 0;
-    DELETE FROM webhook_mail m
-     WHERE m.tenant IS NULL AND m.next_attempt_at IS NULL AND strpos(m.items::text, suffix) > 0;
+    PERFORM webhook_erase_from_records(OLD.id, 'infinity');
     NEW.name := NULL;
     NEW.is_name_fixed := false;
     NEW.portal_contacts := '{}';
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_erase_name() FROM PUBLIC;
+
+
+-- Erases its name and its people from endpoints, tokens, bulk actions, incidents, alerts and mail that are older than a time.
+CREATE FUNCTION webhook_erase_from_records(whose text, until timestamp with time zone) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+#variable_conflict use_variable
+DECLARE
+    -- Texts name a tenant as "Acme Tools (17)". They are found by the id, because the name may have changed since.
+    suffix CONSTANT text := format(' (%s)', whose);
+    mention CONSTANT text := regexp_replace(suffix, '\W', '\\\&', 'g') || '(/| is paused| and [0-9]+ more are paused)';
+    endpoints CONSTANT uuid[] := ARRAY(SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = whose AND s.removed_at < until);
+BEGIN
+    UPDATE webhook_subscriptions s
+       SET name = '(erased)', paused_reason = CASE WHEN s.paused_reason IS NOT NULL THEN '(erased)' END
+     WHERE s.id = ANY (endpoints);
+    UPDATE webhook_tenant_tokens k SET name = '(erased)', created_by = fencepost_erased_actor(k.created_by)
+     WHERE k.tenant = whose AND k.created_at < until;
+    UPDATE webhook_replays r
+       SET created_by = fencepost_erased_actor(r.created_by), started_by = fencepost_erased_actor(r.started_by),
+           reason = CASE WHEN r.reason IS NOT NULL THEN '(erased)' END, filter = jsonb_set(r.filter, '{q}', '["(erased)"]', false)
+     WHERE r.tenant = whose AND r.created_at < until;
+    UPDATE webhook_discards r
+       SET created_by = fencepost_erased_actor(r.created_by), started_by = fencepost_erased_actor(r.started_by),
+           reason = CASE WHEN r.reason IS NOT NULL THEN '(erased)' END, filter = jsonb_set(r.filter, '{q}', '["(erased)"]', false)
+     WHERE r.tenant = whose AND r.created_at < until;
+    UPDATE webhook_incident_steps s SET actor = fencepost_erased_actor(s.actor)
+     WHERE s.incident_id = ANY (ARRAY(SELECT i.id FROM webhook_incidents i WHERE i.tenant = whose))
+       AND s.actor IS NOT NULL AND s.at < until;
+
+    UPDATE webhook_alerts a
+       SET note = CASE a.kind WHEN 'tenant.paused' THEN 'tenant ' || whose || split_part(a.note, suffix, -1)
+                              WHEN 'deliveries.blocked' THEN whose || '/(erased)' || substring(a.note FROM '(?: and [0-9,]+ more)? are blocked.*')
+                              ELSE '(erased)' END
+     WHERE a.seen_at < until
+       AND CASE a.kind WHEN 'tenant.paused' THEN a.note ~ mention
+                       WHEN 'deliveries.blocked' THEN a.note ~ mention OR a.note ^@ (whose || '/')
+                       ELSE a.kind IN ('subscription.paused', 'subscription.off') AND a.subscription_id = ANY (endpoints) END;
+
+    DELETE FROM webhook_mail m WHERE m.tenant = whose AND m.id < fencepost_uuid7_floor(least(until, '9999-01-01'));
+    -- An operator's waiting message is still sent, since it may tell of other problems too.
+    WITH
+    mentioning AS MATERIALIZED (
+        SELECT m.id, m.next_attempt_at IS NOT NULL AS is_waiting FROM webhook_mail m
+         WHERE m.tenant IS NULL AND m.id < fencepost_uuid7_floor(least(until, '9999-01-01'))
+           AND EXISTS (SELECT FROM json_array_elements(m.items) AS i(item)
+                        WHERE i.item ->> 'title' ~ mention OR left(i.item ->> 'topic', 36) = ANY (endpoints::text[]))
+    ),
+    finished AS (DELETE FROM webhook_mail m WHERE m.id = ANY (ARRAY(SELECT id FROM mentioning WHERE NOT is_waiting)))
+    UPDATE webhook_mail m
+       SET items = (SELECT jsonb_agg(CASE WHEN i.item ->> 'title' ~ mention OR left(i.item ->> 'topic', 36) = ANY (endpoints::text[])
+                                          THEN i.item || jsonb_build_object('title', format('An alert named tenant %s, which has since been removed', whose))
+                                          ELSE i.item END ORDER BY i.place)
+                      FROM jsonb_array_elements(m.items::jsonb) WITH ORDINALITY AS i(item, place))::json
+     WHERE m.id = ANY (ARRAY(SELECT id FROM mentioning WHERE is_waiting));
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_from_records(whose text, until timestamp with time zone) FROM PUBLIC;
+
+
+-- The same for a batch of the audit log's entries by and about it. Returns the position, or NULL at the end.
+CREATE FUNCTION webhook_erase_from_audit_log(whose text, until timestamp with time zone, after_id bigint, most integer) RETURNS bigint
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    entries bigint[];
+BEGIN
+    entries := ARRAY(
+        (SELECT o.id FROM webhook_operator_actions o WHERE o.tenant = whose AND o.id > after_id ORDER BY o.id LIMIT most)
+        UNION
+        (SELECT o.id FROM webhook_operator_actions o
+          WHERE o.target = whose AND o.action ^@ 'tenant.' AND o.action <> 'tenant.remove' AND o.id > after_id
+          ORDER BY o.id LIMIT most)
+        UNION
+        SELECT o.id
+          FROM (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = whose
+                UNION ALL SELECT k.id FROM webhook_tenant_tokens k WHERE k.tenant = whose
+                UNION ALL SELECT r.id FROM webhook_replays r WHERE r.tenant = whose
+                UNION ALL SELECT r.id FROM webhook_discards r WHERE r.tenant = whose) owned
+         CROSS JOIN LATERAL (SELECT o.id FROM webhook_operator_actions o
+                              WHERE o.target = owned.id::text AND o.id > after_id ORDER BY o.id LIMIT most) o
+        ORDER BY 1 LIMIT most);
+    -- An operator's entry keeps its actor and address.
+    UPDATE webhook_operator_actions o
+       SET actor = CASE WHEN o.tenant IS NULL THEN o.actor ELSE fencepost_erased_actor(o.actor) END,
+           address = CASE WHEN o.tenant IS NULL THEN o.address END,
+           params = o.params || fencepost_erased_params(o.params)
+     WHERE o.id = ANY (entries) AND o.created_at < until AND (o.tenant = whose) IS NOT FALSE;
+    RETURN entries[most];
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_from_audit_log(whose text, until timestamp with time zone, after_id bigint, most integer) FROM PUBLIC;
+
+
+-- The same for the trails of some of its deliveries.
+CREATE FUNCTION webhook_erase_from_trails(delivery_ids uuid[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    -- A discard's reason is repeated in the row that follows it, and in the delivery.
+    WITH acts AS MATERIALIZED (
+        SELECT a.delivery_id, a.seq, a.state
+          FROM unnest(delivery_ids) AS i(id)
+         CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts a WHERE a.delivery_id = i.id OFFSET 0) a
+         WHERE a.detail ->> 'operator' ~ '^(guest|token) '
+    ),
+    trail AS (
+        UPDATE webhook_delivery_attempts a SET detail = fencepost_erased_detail(a.detail)
+          FROM acts c
+         WHERE a.delivery_id = ANY (ARRAY[c.delivery_id]) AND a.seq IN (c.seq, c.seq + 1)
+           AND a.detail <> fencepost_erased_detail(a.detail)
+    )
+    UPDATE webhook_deliveries d SET dead_reason = 'discarded'
+      FROM acts c
+     WHERE d.id = ANY (ARRAY[c.delivery_id]) AND d.seq = c.seq + 1 AND d.dead_reason ^@ 'discarded: ';
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_from_trails(delivery_ids uuid[]) FROM PUBLIC;
+
+
+-- The same for an entry that is written after the removal, such as that of a refused portal link.
+CREATE FUNCTION webhook_erase_late_entry() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    PERFORM FROM webhook_tenants t WHERE t.id = coalesce(NEW.tenant, NEW.target) AND t.removed_at IS NOT NULL;
+    IF NOT FOUND THEN
+        RETURN NEW;
+    END IF;
+    IF NEW.tenant IS NULL THEN
+        NEW.params := NEW.params || fencepost_erased_params(NEW.params - 'refused');
+    ELSE
+        NEW.params := NEW.params || fencepost_erased_params(NEW.params);
+        NEW.actor := fencepost_erased_actor(NEW.actor);
+        NEW.address := NULL;
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_late_entry() FROM PUBLIC;
+
+
+-- Returns an actor without the name of its guest or token.
+CREATE FUNCTION fencepost_erased_actor(actor text) RETURNS text
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT regexp_replace(actor, '^(guest|token) .*', '\1 (erased)') $$;
+REVOKE ALL ON FUNCTION fencepost_erased_actor(actor text) FROM PUBLIC;
+
+
+-- Returns what replaces those of an entry's parameters that may hold somebody's own words.
+CREATE FUNCTION fencepost_erased_params(params jsonb) RETURNS jsonb
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$
+SELECT coalesce((SELECT jsonb_object_agg(p.key, '(erased)') FROM jsonb_each(params) p
+                  WHERE jsonb_typeof(p.value) IN ('string', 'array', 'object')
+                    AND p.key <> ALL ('{event_id,event_ids,from_state,guest,role,scopes,tenant}')), '{}')
+$$;
+REVOKE ALL ON FUNCTION fencepost_erased_params(params jsonb) FROM PUBLIC;
+
+
+-- Returns a trail row's detail without the name and the reason of a guest or token.
+CREATE FUNCTION fencepost_erased_detail(detail jsonb) RETURNS jsonb
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$
+SELECT CASE WHEN detail ->> 'operator' ~ '^(guest|token) '
+            THEN detail - 'reason' || jsonb_build_object('operator', fencepost_erased_actor(detail ->> 'operator'))
+            WHEN detail ->> 'reason' ^@ 'discarded: ' THEN detail || '{"reason": "discarded"}'
+            ELSE detail END
+$$;
+REVOKE ALL ON FUNCTION fencepost_erased_detail(detail jsonb) FROM PUBLIC;
+
+
+-- Returns when the bound tenant was created, if a removed one had its id. Tenants' views show nothing older.
+CREATE FUNCTION webhook_tenant_since() RETURNS timestamp with time zone
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN (SELECT t.recreated_at FROM webhook_tenants t WHERE t.id = fencepost_tenant());
+END $$;
+REVOKE ALL ON FUNCTION webhook_tenant_since() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_tenant_since() TO fencepost_tenant;
 
 
 -- Starts or stops the mail to the address in a portal login. Returns false if the tenant has too many, or the login may not.
@@ -159,11 +333,12 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_admit_tenant() FROM PUBLIC;
 
 
--- How far the search for a removed tenant's events has come.
+-- How far the searches for a removed tenant's audit entries and events have come.
 CREATE TABLE webhook_removals (
     tenant text NOT NULL COLLATE pg_catalog."C",
     last_id uuid,
-    ends_at bigint
+    ends_at bigint,
+    last_action_id bigint
 );
 ALTER TABLE ONLY webhook_removals
     ADD CONSTRAINT webhook_removals_pkey PRIMARY KEY (tenant);
@@ -172,7 +347,7 @@ GRANT SELECT ON TABLE webhook_removals TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_removals TO fencepost_dashboard;
 
 
--- Starts that search, and deletes the tenant's URLs from the audit log.
+-- Starts those searches.
 CREATE FUNCTION webhook_note_removal() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -182,11 +357,9 @@ BEGIN
         UPDATE webhook_removals SET ends_at = nextval('webhook_outbox_id_seq') WHERE tenant = NEW.id;
         RETURN NULL;
     END IF;
-    INSERT INTO webhook_removals (tenant, last_id) VALUES (NEW.id, '00000000-0000-0000-0000-000000000000')
-    ON CONFLICT (tenant) DO UPDATE SET last_id = excluded.last_id, ends_at = NULL;
-    UPDATE webhook_operator_actions SET params = params - '{url,endpoint_origin,endpoint_masked}'::text[]
-     WHERE target = ANY (ARRAY(SELECT s.id::text FROM webhook_subscriptions s WHERE s.tenant = NEW.id))
-       AND params ?| '{url,endpoint_origin,endpoint_masked}';
+    INSERT INTO webhook_removals (tenant, last_id, last_action_id)
+    VALUES (NEW.id, '00000000-0000-0000-0000-000000000000', webhook_erase_from_audit_log(NEW.id, 'infinity', 0, 1000))
+    ON CONFLICT (tenant) DO UPDATE SET last_id = excluded.last_id, last_action_id = excluded.last_action_id, ends_at = NULL;
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION webhook_note_removal() FROM PUBLIC;
@@ -234,15 +407,22 @@ CREATE FUNCTION webhook_erase_removed(whose text, most integer) RETURNS boolean
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
+    audited_to bigint;
     scanned_to uuid;
     scanned uuid[];
     due uuid[];
     locked uuid[];
     finished uuid[];
 BEGIN
-    SELECT r.last_id INTO scanned_to FROM webhook_removals r WHERE r.tenant = whose FOR UPDATE SKIP LOCKED;
+    SELECT r.last_action_id, r.last_id INTO audited_to, scanned_to FROM webhook_removals r WHERE r.tenant = whose FOR UPDATE SKIP LOCKED;
     IF NOT FOUND THEN
         RETURN false;
+    END IF;
+    -- The audit log comes first, because the id may be used again as soon as the search for events has ended.
+    IF audited_to IS NOT NULL THEN
+        audited_to := webhook_erase_from_audit_log(whose, 'infinity', audited_to, most * 4);
+        UPDATE webhook_removals r SET last_action_id = audited_to WHERE r.tenant = whose;
+        RETURN true;
     END IF;
     IF scanned_to IS NOT NULL THEN
         scanned := ARRAY(SELECT e.id FROM webhook_events e
@@ -283,6 +463,7 @@ BEGIN
     UNION ALL
     SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', m.dead_reason), m.updated_at FROM moved m;
     DELETE FROM webhook_responses r WHERE r.delivery_id = ANY (locked);
+    PERFORM webhook_erase_from_trails(ARRAY(SELECT d.id FROM webhook_deliveries d WHERE d.id = ANY (locked) AND coalesce(d.tenant, '') = whose));
 
     finished := ARRAY(SELECT unnest(due)
                       EXCEPT SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.event_id = ANY (due)

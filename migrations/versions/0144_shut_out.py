@@ -18,3 +18,6 @@ def upgrade() -> None:
     execute_sql("0144_shut_out.sql")
     execute_sql("0144_secrets.sql")
     execute_sql("0136_schedules.sql")  # for the subscriptions that were added since
+    # These amend the tenants' views as they then stand, so they come last.
+    execute_sql("0144_customers.sql", "0143_guest_logins.sql", "0143_recreated.sql")
+    execute_in_views("0144_customer_views.sql")

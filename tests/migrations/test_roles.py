@@ -162,7 +162,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
             "webhook_listen", "webhook_closed_types",
             "webhook_closed_periods", "webhook_read_environment", "webhook_has_older_publisher",
             "webhook_is_restored",
-            "webhook_is_compressing", "webhook_set_portal_contact",
+            "webhook_is_compressing", "webhook_set_portal_contact", "webhook_tenant_since",
         },
     }  # fmt: skip
     allowed["worker"] |= {
@@ -176,6 +176,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "webhook_erase_removed",
         "webhook_publish_calls",
         "webhook_set_portal_contact",  # as a member of the tenants' role
+        "webhook_tenant_since",
         "webhook_read_environment",
         "webhook_is_restored",
         "webhook_listen",

@@ -159,6 +159,7 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_subscriptions_removed_tenant": _TENANTS,
     "webhook_subscriptions_redirect": ("tests/dashboard/api/test_tenant_routes.py",),
     "webhook_tenants_removal": _TENANTS,
+    "webhook_operator_actions_late": ("tests/dashboard/access/test_removed_people.py",),
     "webhook_events_sources": ("tests/relay/test_erasure.py",),
     "webhook_tenants_sources": ("tests/relay/test_erasure.py",),
     "webhook_tenant_outbox_erasures": _TENANTS,

@@ -343,7 +343,9 @@ def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
 
 
 def _log_portal_guest_action(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
-    write_audit_entry(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
+    write_audit_entry(
+        conn, actor=f"guest {guest.name}", action=action, target=str(guest.id), tenant=guest.tenant
+    )
 
 
 def open_audited_session(

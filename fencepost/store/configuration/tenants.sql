@@ -101,7 +101,11 @@ SELECT {is_tenant_paused} FROM webhook_tenants n WHERE id = %(id)s
 SELECT last_id IS NOT NULL FROM webhook_removals WHERE tenant = %(id)s
 
 -- name: restore_removed_tenant
-UPDATE webhook_tenants SET removed_at = NULL, erased_at = NULL, created_at = fencepost_now() WHERE id = %(id)s
+-- From now on, the tenants' views hide whatever is older than recreated_at.
+UPDATE webhook_tenants
+   SET removed_at = NULL, erased_at = NULL, paused_at = NULL, resumed_at = NULL,
+       created_at = fencepost_now(), recreated_at = fencepost_now()
+ WHERE id = %(id)s
 
 -- name: save_tenant_settings
 UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s,
@@ -143,7 +147,7 @@ UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
    AND (tenant = %(id)s OR filter -> 'tenant' = jsonb_build_array(%(id)s::text))
 
 -- name: remove_tenant
--- Setting removed_at fires triggers that erase the name and start the erasure of the rest.
+-- Setting removed_at fires triggers that erase its name and its people, and start the erasure of the rest.
 -- The pause and limits are cleared, because they would only delay ending the tenant's deliveries.
 UPDATE webhook_tenants
    SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,

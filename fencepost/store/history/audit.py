@@ -59,6 +59,7 @@ def write_audit_entry(
     params: Mapping[str, object] | None = None,
     affected: int | None = None,
     outcome: AuditOutcome = "done",
+    tenant: str | None = None,
 ) -> None:
     """Add an entry to the audit log.
 
@@ -73,6 +74,7 @@ def write_audit_entry(
         params: the request's parameters, which must not contain secrets.
         affected: the number of objects changed.
         outcome: ``done``, ``denied`` (by role) or ``refused`` (by the object's state).
+        tenant: the actor's tenant, if the transaction is not bound to it.
     """
     if params and action.startswith("tenant."):
         params = _without_personal_data(params)
@@ -83,12 +85,13 @@ def write_audit_entry(
         "params": None if params is None else Jsonb(dict(params)),
         "affected": affected,
         "outcome": outcome,
+        "tenant": tenant,
     }
     conn.execute(_SQL.write_audit_entry, entry | asdict(CURRENT_HTTP_REQUEST.get()))
 
 
 def _without_personal_data(params: Mapping[str, object]) -> dict[str, object]:
-    """Leave out a tenant's name and count its addresses, because the audit log is not erased."""
+    """Leave out a tenant's name and count its addresses, because entries outlast both."""
     logged = dict(params)
     for key in ("contacts", "remove_portal_contacts"):
         if isinstance(addresses := params.get(key), list | tuple):

@@ -1,8 +1,9 @@
 -- The audit log.
 
 -- name: write_audit_entry
-INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome, request_id, address)
-VALUES (%(actor)s, %(action)s, %(target)s, %(params)s, %(affected)s, %(outcome)s, %(request_id)s, %(address)s)
+INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome, request_id, address, tenant)
+VALUES (%(actor)s, %(action)s, %(target)s, %(params)s, %(affected)s, %(outcome)s, %(request_id)s, %(address)s,
+        coalesce(fencepost_tenant(), %(tenant)s))
 
 -- name: list_actions
 SELECT id, actor, action, target, params, affected, outcome, request_id, address, created_at, tenant

@@ -13,7 +13,13 @@ from psycopg import Connection, sql
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import seal_refs, unseal_refs
 from fencepost.encryption.sealing import KEY_BYTES, hmac_sha256
-from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
+from fencepost.errors import (
+    ConflictError,
+    ForbiddenError,
+    KeyUnavailableError,
+    NotFoundError,
+    UndecryptableError,
+)
 from fencepost.models import Event
 from fencepost.store.history.audit import (
     require_transaction,
@@ -37,6 +43,10 @@ MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
 _REF_REINDEX_BATCH_SIZE: Final = 200
 
 
+class PayloadWithheldError(ForbiddenError):
+    """A tenant asked for a payload that is on hold, or was discarded before it was sent."""
+
+
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
     """Return an event without its payload, or raise NotFoundError."""
     event = fetch_one(conn, Event, _SQL.get_event, {"id": event_id})
@@ -50,6 +60,7 @@ def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UU
 
     Raises:
         NotFoundError: the event does not exist or its payload was erased.
+        PayloadWithheldError: the connection is bound to a tenant, which may not read it.
         KeyUnavailableError: its key is not in the keyring.
         UndecryptableError: the ciphertext was modified or moved.
     """
@@ -65,6 +76,10 @@ def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UU
         )
     if row["clear"] is not None:
         return bytes(row["clear"])
+    if row["is_stored"]:
+        raise PayloadWithheldError(
+            "The payload is not shown, because the event is on hold or was discarded."
+        )
     raise NotFoundError(f"The payload of event {event_id} was erased.")
 
 

@@ -14,8 +14,9 @@ SELECT {event_columns} FROM webhook_events e WHERE e.id = %(id)s
 SELECT relayed_at FROM webhook_events WHERE id = %(id)s
 
 -- name: read_payload
--- A payload is either sealed, or in the outbox until fan-out seals it.
-SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
+-- A payload is either sealed, or in the outbox until fan-out seals it. A tenant's views blank one that is withheld.
+SELECT e.event_type, e.content_type, p.sealed, o.payload AS clear,
+       coalesce(p.event_id, o.event_id) IS NOT NULL AS is_stored
   FROM webhook_events e
   LEFT JOIN webhook_payloads p ON p.event_id = e.id
   LEFT JOIN webhook_outboxes o ON o.event_id = e.id

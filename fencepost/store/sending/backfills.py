@@ -91,6 +91,7 @@ def _store_backfill_draft(
         "reason": validate_action_reason(reason),
         "rate": bulk.validate_replay_rate(rate),
         "actor": actor,
+        "drafted_by_tenant": None,
     }
     events = {
         "wanted_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
@@ -136,6 +137,7 @@ def run_backfill_batch(
         "subscription_id": part.subscription_id,
         "after": part.last_id or UUID(int=0),
         "drafted_at": replay.created_at,
+        "drafted_by_tenant": replay.tenant,
         "remaining": replay.remaining,
         "limit": min(limit, replay.remaining),
         "looks": BACKFILL_EVENTS_PER_BATCH,

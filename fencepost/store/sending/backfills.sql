@@ -14,6 +14,11 @@ SELECT m.id, m.created_at FROM webhook_misdated_events(%(since)s, %(until)s) m
 -- name: is_event_misdated
 e.id = ANY (ARRAY(SELECT m.id FROM ({misdated_events_query}) m))
 
+-- name: is_not_retracted
+-- A tenant's own backfill does not fetch what an operator has discarded before it was sent.
+(coalesce(fencepost_tenant(), %(drafted_by_tenant)s) IS NULL
+ OR (SELECT true FROM webhook_retracted_events r WHERE r.event_id = e.id) IS NULL)
+
 -- name: wanted_events_query
 -- The events that a backfill may send.
 -- Their types must match the subscription's event type patterns,
@@ -23,14 +28,14 @@ SELECT e.id
  WHERE {range_condition} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
    AND e.created_at BETWEEN %(since)s AND %(until)s
    AND e.event_type LIKE ANY (%(drafted_patterns)s::text[]) AND e.event_type LIKE ANY (%(patterns)s::text[])
-   AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
+   AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[]) AND {is_not_retracted}
 
 -- name: passed_by_events_query
 -- The events that an incident's backfill may send: exactly those that the endpoint's account offers to backfill.
 SELECT e.id
   FROM webhook_published_events e
  WHERE {range_condition} AND e.created_at BETWEEN %(since)s AND %(until)s AND {was_meant_for_subscription}
-   AND {can_be_sent_now} AND e.is_sendable
+   AND {can_be_sent_now} AND e.is_sendable AND {is_not_retracted}
    AND (e.stored_at <= (SELECT max(p.given_up_at) FROM {off_periods_join}
                          WHERE s.id = %(passed_by)s AND p.since = %(since)s)) IS NOT TRUE
 

@@ -44,13 +44,16 @@ SELECT f.subscription_id, s.name, f.condition
 -- name: read_recent_events_of_types
 -- Sample events to try a filter or transformation on.
 -- Event types are not indexed, so only the newest events are searched.
-SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
-  FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {tenant_condition} ORDER BY e.id DESC LIMIT %(searched)s) e
-         WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {no_tenant_condition}
-           AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
-           AND EXISTS (SELECT FROM unnest(%(patterns)s::text[]) AS p(pattern)
-                        WHERE e.event_type LIKE p.pattern
-                          AND (NOT {is_own_type(e.event_type)} OR {is_own_type(p.pattern)}))
+SELECT *
+  FROM (SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
+          FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {tenant_condition} ORDER BY e.id DESC LIMIT %(searched)s) e
+                 WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {no_tenant_condition}
+                   AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
+                   AND EXISTS (SELECT FROM unnest(%(patterns)s::text[]) AS p(pattern)
+                                WHERE e.event_type LIKE p.pattern
+                                  AND (NOT {is_own_type(e.event_type)} OR {is_own_type(p.pattern)}))
+                OFFSET 0) e
+         CROSS JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = e.id OFFSET 0) p
+         WHERE p.sealed IS NOT NULL   -- a tenant's view blanks a payload that is withheld
          LIMIT %(limit)s) e
- CROSS JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = e.id OFFSET 0) p
  ORDER BY e.id DESC;

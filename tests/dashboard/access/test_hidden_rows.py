@@ -25,9 +25,12 @@ BLANKED = {
     "webhook_incident_steps": {"actor"},
     "webhook_mail": {"last_error", "recipient"},
     "webhook_obstacles": {"message"},
+    "webhook_outboxes": {"payload"},
+    "webhook_payloads": {"sealed"},
     "webhook_releases": {"message"},
     "webhook_reported_slowdowns": {"since"},
     "webhook_set_aside": {"error"},
+    "webhook_tenant_outbox": {"payload"},
     "webhook_tenants": {"paused_reason", "portal_contacts"},
     "webhook_workers": {"worker_id", "node", "trouble"},
 }

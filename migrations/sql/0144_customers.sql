@@ -1,0 +1,38 @@
+CREATE FUNCTION webhook_tenant_since() RETURNS timestamptz
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path FROM CURRENT
+    AS $$
+BEGIN
+    RETURN (SELECT t.recreated_at FROM webhook_tenants t WHERE t.id = fencepost_tenant());
+END $$;
+
+-- A filter and the expiry of dead letters discard too, but give other reasons.
+CREATE VIEW webhook_retracted_events AS
+SELECT e.id AS event_id
+  FROM webhook_events e
+ WHERE (SELECT bool_and(CASE WHEN d.discarded_at IS NULL THEN false
+                             ELSE (SELECT true FROM webhook_delivery_attempts a
+                                    WHERE a.delivery_id = d.id AND a.http_status_code IS NOT NULL LIMIT 1) IS NULL END)
+               AND bool_or(CASE WHEN d.dead_reason ^@ 'discarded'
+                                THEN (SELECT true FROM webhook_discards own
+                                       WHERE own.tenant = d.tenant AND d.dead_reason = 'discarded: ' || own.reason
+                                         AND d.discarded_at BETWEEN own.started_at AND coalesce(own.finished_at, 'infinity')
+                                       LIMIT 1) IS NULL END)
+          FROM (SELECT d.id, d.tenant, d.discarded_at, d.dead_reason FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
+         WHERE d.tenant = e.tenant);
+
+CREATE VIEW webhook_withheld_events AS
+SELECT e.id AS event_id
+  FROM webhook_published_events e
+ WHERE CASE WHEN fencepost_is_held(e.event_type, (SELECT webhook_held_types())) OR e.is_discarded
+            THEN (SELECT true
+                    FROM (SELECT d.id, d.tenant FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
+                   WHERE d.tenant = e.tenant
+                     AND (SELECT true FROM webhook_delivery_attempts a WHERE a.delivery_id = d.id AND a.state = 'DELIVERED' LIMIT 1)
+                   LIMIT 1) IS NULL
+            ELSE (SELECT true FROM webhook_retracted_events r WHERE r.event_id = e.id) END;
+
+-- The guests that logged in to a dashboard of 0.8.0 since revision 0143 are among the newest entries.
+SELECT set_config('fencepost.after_id', (coalesce(max(id), 0) - 10000)::text, true),
+       set_config('fencepost.last_id', coalesce(max(id), 0)::text, true)
+  FROM webhook_operator_actions;
