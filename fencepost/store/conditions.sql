@@ -283,7 +283,7 @@ OFFSET 0
                       UNION
                       SELECT 2, pg_get_userbyid(a.grantee)::text FROM aclexplode(home.nspacl) a) holder
   WHERE home.nspname = {schema} AND holder.name ~ '^fencepost[a-z0-9_]*_owner$'
-    AND EXISTS (SELECT FROM pg_roles r   -- guard: a login may have such a name too
+    AND EXISTS (SELECT FROM pg_roles r   -- a login may have such a name too
                  WHERE r.rolname = left(holder.name, -length('owner')) || 'worker'
                    AND (NOT r.rolcanlogin OR holder.name = 'fencepost_owner')))
 

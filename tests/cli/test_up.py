@@ -252,7 +252,7 @@ def test_up_has_nothing_of_a_demo_in_the_same_folder(environ_of_home: dict[str, 
 def test_demo_refuses_a_database_of_yours_although_it_is_empty(environ: Any, db_url: str) -> None:
     settings = environ(db_url, bind=f"127.0.0.1:{free_port()}")
     demo = Command(settings, "demo")
-    assert demo.wait() == 1
+    assert demo.wait() == 2
     demo.says("FENCEPOST_DATABASE_URL")
     with psycopg.connect(db_url) as conn:
         assert conn.execute("SELECT FROM webhook_subscriptions").fetchall() == []
