@@ -957,8 +957,8 @@ FAULTS: Final = [
     Fault(
         "an export leaves the signature to the other installation",
         "fencepost/subscriptions/defaults.py",
-        "_whole_signature(sub) | values",
-        "values",
+        "_whole_signature(sub) | schedule | values",
+        "schedule | values",
         ("tests/cli/test_export_and_apply.py",),
     ),
     Fault(
