@@ -11,6 +11,7 @@ from fencepost.producer import Producer
 from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history.events import read_decrypted_payload
+from fencepost.store.installation.environment import accept_environment
 from fencepost.store.rows import read_database_time
 from fencepost.store.schema import migrate
 from fencepost.worker.jobs.health import send_notices
@@ -205,6 +206,7 @@ def test_an_upgrade_from_0_6_0_mails_only_the_dead_letters_that_come_after_it(ol
     acme = "webhook_deliveries WHERE tenant = 'acme' AND"
     with Tunnel(lambda got: Answer(422 if got.body == b"[]" else 200)) as tunnel:
         chosen = settings(old.url, **old.dump.settings(tunnel), **smtp)
+        accept_environment(old.conn, chosen.environment, is_only=False)
         with WorkerThread(Worker(chosen)):
             wait_for(
                 f"{acme} event_type = 'orders.retried' HAVING bool_and(current_state = 'DELIVERED')"
