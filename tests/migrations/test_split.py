@@ -47,7 +47,8 @@ class Fleet:
         return self.command(name, "migrate", "--split-fleet", **options)
 
     def rows(self, tables):
-        query = "SELECT t::text FROM {} t ORDER BY 1"
+        # A column that the migration adds is empty in old rows.
+        query = "SELECT jsonb_strip_nulls(to_jsonb(t))::text FROM {} t ORDER BY 1"
         return {
             (name, each): self.sql(name, query.format(each)) for name in NODES for each in tables
         }
