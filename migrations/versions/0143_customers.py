@@ -65,7 +65,7 @@ def _give_guest_logins_their_tenant(conn: Connection[Any]) -> None:
 
 def _erase_people(conn: Connection[Any], params: Mapping[str, object]) -> None:
     conn.execute(_ERASE_FROM_RECORDS, params)
-    last_entry = 0
+    last_entry: int | None = 0
     while last_entry is not None:
         last_entry = fetch_value(conn, _ERASE_FROM_AUDIT_LOG, {**params, "after": last_entry})
         _commit(conn)
