@@ -87,6 +87,7 @@ def fencepost(
         psycopg.connect(server.superuser_url(), autocommit=True) as db,
         ExitStack() as stack,
     ):
+        db.execute("ALTER DATABASE fencepost SET search_path = webhooks")
         db.execute("SET search_path = webhooks")
         yield Fencepost(chosen, tmp_path, db, stack)
     _producer_of_this_process.cache_clear()

@@ -118,6 +118,7 @@ def test_point_in_time_restore_resends_the_events_that_were_waiting(guest, start
 
 def test_delivery_continues_on_a_promoted_standby_without_intervention(guest, start_server, folder):
     primary = start_server("primary")
+    run(primary.url(), "ALTER DATABASE fencepost SET search_path = public, webhooks")  # on both
     guest.move_in(primary.url())
     with (
         following(primary, folder / "standby") as standby,

@@ -94,7 +94,7 @@ def test_fencepost_installs_and_works_under_a_publication_of_all_tables(guest, s
     guest.move_in(url, "--ordered")
     with guest.serving(url):
         dead_letter_and_replay(guest, url)
-    with psycopg.connect(admin) as conn:
+    with psycopg.connect(admin, options="-c search_path=webhooks") as conn:
         pass_time(conn, 40 * DAY)
     with guest.serving(url):
         eventually(lambda: not run(url, "SELECT id FROM webhook_events WHERE created_at < now()"))
