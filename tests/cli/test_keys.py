@@ -284,6 +284,7 @@ def test_every_encrypted_column_is_rotated(owner):
         "key_hash",
         "mac",
         "payload",
+        "payload_digest",
         "wrapped",
     }
     columns = owner.execute(

@@ -12,7 +12,7 @@ from fencepost.producer import Producer
 
 
 def test_unsupported_driver_error_suggests_the_sql_function(keyring: Keyring) -> None:
-    refusal = r"sqlite3\.Connection.*SELECT webhook_publish\("
+    refusal = r"sqlite3\.Connection.*SELECT webhooks\.webhook_publish_json\("
     with closing(sqlite3.connect(":memory:")) as other:
         with pytest.raises(TypeError, match=refusal):
             publish(other, "a.b", {}, producer=Producer(keyring))

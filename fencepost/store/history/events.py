@@ -76,7 +76,7 @@ def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UU
         )
     if row["clear"] is not None:
         return bytes(row["clear"])
-    if row["is_stored"]:
+    if row["may_be_withheld"]:
         raise PayloadWithheldError(
             "The payload is not shown, because the event is on hold or was discarded."
         )

@@ -16,7 +16,7 @@ SELECT relayed_at FROM webhook_events WHERE id = %(id)s
 -- name: read_payload
 -- A payload is either sealed, or in the outbox until fan-out seals it. A tenant's views blank one that is withheld.
 SELECT e.event_type, e.content_type, p.sealed, o.payload AS clear,
-       coalesce(p.event_id, o.event_id) IS NOT NULL AS is_stored
+       coalesce(p.event_id, o.event_id) IS NOT NULL AND current_setting('fencepost.tenant', true) <> '' AS may_be_withheld
   FROM webhook_events e
   LEFT JOIN webhook_payloads p ON p.event_id = e.id
   LEFT JOIN webhook_outboxes o ON o.event_id = e.id
