@@ -333,7 +333,7 @@ def remove(tenant: str, *, yes: bool) -> None:
     """Remove a tenant and permanently erase its data.
 
     Ends its tokens, sessions and deliveries, and erases its payloads, references, endpoints and
-    stored responses. Timelines and the audit log stay, without its name and its people. Deliveries
+    stored responses. Timelines stay, as does the audit log without its name and people. Deliveries
     to subscriptions for every tenant finish first. Later events are refused until it is created
     again.
     """

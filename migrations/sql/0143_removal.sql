@@ -10,63 +10,6 @@ SELECT coalesce((SELECT jsonb_object_agg(p.key, '(erased)') FROM jsonb_each(para
                     AND p.key <> ALL ('{event_id,event_ids,from_state,guest,role,scopes,tenant}')), '{}')
 $$;
 
-CREATE OR REPLACE FUNCTION fencepost_erased_detail(detail jsonb) RETURNS jsonb
-    LANGUAGE sql IMMUTABLE PARALLEL SAFE
-    AS $$
-SELECT CASE WHEN detail ->> 'operator' ~ '^(guest|token) '
-            THEN detail - 'reason' || jsonb_build_object('operator', fencepost_erased_actor(detail ->> 'operator'))
-            WHEN detail ->> 'reason' ^@ 'discarded: ' THEN detail || '{"reason": "discarded"}'
-            ELSE detail END
-$$;
-
-CREATE OR REPLACE FUNCTION webhook_refuse_change() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path FROM CURRENT
-    AS $$
-BEGIN
-    IF TG_OP = 'DELETE' THEN
-        IF NOT EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = OLD.delivery_id) OR fencepost_is_replicating() THEN
-            RETURN NULL;
-        END IF;
-    ELSIF TG_OP = 'TRUNCATE' THEN
-        -- Test frameworks truncate every table.
-        IF NOT EXISTS (SELECT FROM webhook_delivery_attempts) THEN
-            RETURN NULL;
-        END IF;
-    ELSIF NEW.detail <> OLD.detail AND to_jsonb(NEW) - 'detail' = to_jsonb(OLD) - 'detail' THEN
-        -- The one change that a row allows: its tenant was removed, and it forgets who acted and why.
-        IF NEW.detail = fencepost_erased_detail(OLD.detail) AND EXISTS (
-               SELECT FROM webhook_deliveries d JOIN webhook_tenants t ON t.id = d.tenant
-                WHERE d.id = OLD.delivery_id AND (t.removed_at IS NOT NULL OR t.recreated_at IS NOT NULL)) THEN
-            RETURN NULL;
-        END IF;
-    END IF;
-    RAISE EXCEPTION 'the trail is append-only: % of % is refused', TG_OP, TG_TABLE_NAME
-        USING ERRCODE = 'insufficient_privilege', TABLE = TG_TABLE_NAME;
-END $$;
-
-CREATE OR REPLACE FUNCTION webhook_erase_from_trails(delivery_ids uuid[]) RETURNS void
-    LANGUAGE plpgsql
-    AS $$
-BEGIN
-    -- A discard's reason is repeated in the row that follows it, and in the delivery.
-    WITH acts AS MATERIALIZED (
-        SELECT a.delivery_id, a.seq, a.state
-          FROM unnest(delivery_ids) AS i(id)
-         CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts a WHERE a.delivery_id = i.id OFFSET 0) a
-         WHERE a.detail ->> 'operator' ~ '^(guest|token) '
-    ),
-    trail AS (
-        UPDATE webhook_delivery_attempts a SET detail = fencepost_erased_detail(a.detail)
-          FROM acts c
-         WHERE a.delivery_id = ANY (ARRAY[c.delivery_id]) AND a.seq IN (c.seq, c.seq + 1)
-           AND a.detail <> fencepost_erased_detail(a.detail)
-    )
-    UPDATE webhook_deliveries d SET dead_reason = 'discarded'
-      FROM acts c
-     WHERE d.id = ANY (ARRAY[c.delivery_id]) AND d.seq = c.seq + 1 AND d.dead_reason ^@ 'discarded: ';
-END $$;
-
 CREATE OR REPLACE FUNCTION webhook_erase_from_audit_log(whose text, until timestamptz, after_id bigint, most integer) RETURNS bigint
     LANGUAGE plpgsql
     AS $$
@@ -264,7 +207,6 @@ BEGIN
     UNION ALL
     SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', m.dead_reason), m.updated_at FROM moved m;
     DELETE FROM webhook_responses r WHERE r.delivery_id = ANY (locked);
-    PERFORM webhook_erase_from_trails(ARRAY(SELECT d.id FROM webhook_deliveries d WHERE d.id = ANY (locked) AND coalesce(d.tenant, '') = whose));
 
     finished := ARRAY(SELECT unnest(due)
                       EXCEPT SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.event_id = ANY (due)

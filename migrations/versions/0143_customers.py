@@ -6,11 +6,10 @@ catalog changes. Then the rows of one batch at a time.
 
 from collections.abc import Mapping
 from typing import Any, Final
-from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.rows import fetch_column, fetch_value
+from fencepost.store.rows import fetch_value
 from fencepost.store.schema import execute_sql
 
 revision = "0143"
@@ -31,12 +30,6 @@ _LIST_REMOVED: Final = """
 _ERASE_FROM_RECORDS: Final = "SELECT webhook_erase_from_records(%(tenant)s, %(until)s::timestamptz)"
 _ERASE_FROM_AUDIT_LOG: Final = """
     SELECT webhook_erase_from_audit_log(%(tenant)s, %(until)s::timestamptz, %(after)s, %(limit)s)
-"""
-_LIST_DELIVERIES: Final = """
-    SELECT id FROM webhook_deliveries
-     WHERE tenant = %(tenant)s AND id > %(after)s
-       AND id < fencepost_uuid7_floor(%(until)s::timestamptz)
-     ORDER BY id LIMIT %(limit)s
 """
 
 
@@ -68,8 +61,4 @@ def _erase_people(conn: Connection[Any], params: Mapping[str, object]) -> None:
     last_entry: int | None = 0
     while last_entry is not None:
         last_entry = fetch_value(conn, _ERASE_FROM_AUDIT_LOG, {**params, "after": last_entry})
-        _commit(conn)
-    ids = [UUID(int=0)]
-    while ids := fetch_column(conn, _LIST_DELIVERIES, {**params, "after": ids[-1]}):
-        conn.execute("SELECT webhook_erase_from_trails(%s)", (ids,))
         _commit(conn)

@@ -24,9 +24,6 @@ TRACES = f"""
            ('guest acme/{STEM}', 'guest.logout', 'h', NULL, 'done', '{IP}', NULL),
            ('{GUEST}', 'payload.reveal', '-', NULL, 'done', '{IP}', 'acme'),
            ('guest acme/eu/lee', 'guest.login', 'i', NULL, 'done', '192.0.2.1', NULL);
-    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail)
-    SELECT id, 99, 'REPLAYED', '{{"operator": "{GUEST}"}}' FROM webhook_deliveries
-     WHERE tenant = 'acme';
     INSERT INTO webhook_mail (tenant, recipient, items, next_attempt_at)
     VALUES ('acme', '{STEM}@acme.test', '[]', now()),
            (NULL, 'ops@shop.test', '[{{"title": "{STEM} (acme)/erp is paused"}}]', now());
