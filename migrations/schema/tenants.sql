@@ -167,31 +167,6 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_erase_from_audit_log(whose text, until timestamp with time zone, after_id bigint, most integer) FROM PUBLIC;
 
 
--- The same for the trails of some of its deliveries.
-CREATE FUNCTION webhook_erase_from_trails(delivery_ids uuid[]) RETURNS void
-    LANGUAGE plpgsql
-    AS $$
-BEGIN
-    -- A discard's reason is repeated in the row that follows it, and in the delivery.
-    WITH acts AS MATERIALIZED (
-        SELECT a.delivery_id, a.seq, a.state
-          FROM unnest(delivery_ids) AS i(id)
-         CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts a WHERE a.delivery_id = i.id OFFSET 0) a
-         WHERE a.detail ->> 'operator' ~ '^(guest|token) '
-    ),
-    trail AS (
-        UPDATE webhook_delivery_attempts a SET detail = fencepost_erased_detail(a.detail)
-          FROM acts c
-         WHERE a.delivery_id = ANY (ARRAY[c.delivery_id]) AND a.seq IN (c.seq, c.seq + 1)
-           AND a.detail <> fencepost_erased_detail(a.detail)
-    )
-    UPDATE webhook_deliveries d SET dead_reason = 'discarded'
-      FROM acts c
-     WHERE d.id = ANY (ARRAY[c.delivery_id]) AND d.seq = c.seq + 1 AND d.dead_reason ^@ 'discarded: ';
-END $$;
-REVOKE ALL ON FUNCTION webhook_erase_from_trails(delivery_ids uuid[]) FROM PUBLIC;
-
-
 -- The same for an entry that is written after the removal, such as that of a refused portal link.
 CREATE FUNCTION webhook_erase_late_entry() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
@@ -230,18 +205,6 @@ SELECT coalesce((SELECT jsonb_object_agg(p.key, '(erased)') FROM jsonb_each(para
                     AND p.key <> ALL ('{event_id,event_ids,from_state,guest,role,scopes,tenant}')), '{}')
 $$;
 REVOKE ALL ON FUNCTION fencepost_erased_params(params jsonb) FROM PUBLIC;
-
-
--- Returns a trail row's detail without the name and the reason of a guest or token.
-CREATE FUNCTION fencepost_erased_detail(detail jsonb) RETURNS jsonb
-    LANGUAGE sql IMMUTABLE PARALLEL SAFE
-    AS $$
-SELECT CASE WHEN detail ->> 'operator' ~ '^(guest|token) '
-            THEN detail - 'reason' || jsonb_build_object('operator', fencepost_erased_actor(detail ->> 'operator'))
-            WHEN detail ->> 'reason' ^@ 'discarded: ' THEN detail || '{"reason": "discarded"}'
-            ELSE detail END
-$$;
-REVOKE ALL ON FUNCTION fencepost_erased_detail(detail jsonb) FROM PUBLIC;
 
 
 -- Returns when the bound tenant was created, if a removed one had its id. Tenants' views show nothing older.
@@ -463,7 +426,6 @@ BEGIN
     UNION ALL
     SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', m.dead_reason), m.updated_at FROM moved m;
     DELETE FROM webhook_responses r WHERE r.delivery_id = ANY (locked);
-    PERFORM webhook_erase_from_trails(ARRAY(SELECT d.id FROM webhook_deliveries d WHERE d.id = ANY (locked) AND coalesce(d.tenant, '') = whose));
 
     finished := ARRAY(SELECT unnest(due)
                       EXCEPT SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.event_id = ANY (due)

@@ -89,7 +89,7 @@ CREATE TRIGGER webhook_trail_own INSTEAD OF INSERT ON public_fencepost_tenant.we
 GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_delivery_attempts TO fencepost_tenant;
 
 
--- Refuses to update or truncate the trail, and to delete that of an existing delivery. A removed tenant's people may be erased.
+-- Refuses to update or truncate the trail, and to delete that of an existing delivery.
 CREATE FUNCTION webhook_refuse_change() RETURNS trigger
     LANGUAGE plpgsql
     SET search_path TO 'public', 'pg_temp'
@@ -102,13 +102,6 @@ BEGIN
     ELSIF TG_OP = 'TRUNCATE' THEN
         -- Test frameworks truncate every table.
         IF NOT EXISTS (SELECT FROM webhook_delivery_attempts) THEN
-            RETURN NULL;
-        END IF;
-    ELSIF NEW.detail <> OLD.detail AND to_jsonb(NEW) - 'detail' = to_jsonb(OLD) - 'detail' THEN
-        -- The one change that a row allows: its tenant was removed, and it forgets who acted and why.
-        IF NEW.detail = fencepost_erased_detail(OLD.detail) AND EXISTS (
-               SELECT FROM webhook_deliveries d JOIN webhook_tenants t ON t.id = d.tenant
-                WHERE d.id = OLD.delivery_id AND (t.removed_at IS NOT NULL OR t.recreated_at IS NOT NULL)) THEN
             RETURN NULL;
         END IF;
     END IF;

@@ -1,34 +1,19 @@
--- These two functions serve this revision and 0144_secrets.sql, which drops them.
--- Masking a masked URL again needs no key. The words are those of fencepost/text.py in 0.9.0.
-CREATE OR REPLACE FUNCTION webhook_mask_path(url text) RETURNS text
-LANGUAGE sql IMMUTABLE AS $$
-SELECT regexp_replace(
-    url,
-    '(?<!:/)/(?!(?:api|callbacks?|catch|demo|events?|hooks?|in|inbound|incoming|json|notifications|notify|oauth2?'
-        '|practice|receive|services|test|token|v[123]|webhooks?)(?:[/?]|$))[^/?]+',
-    '/***',
-    'g')
-$$;
+-- Mask what 0.8.0 has saved since revision 0140 began. Each change of a subscription has an audit entry.
+WITH masked AS (
+    UPDATE webhook_operator_actions SET params = webhook_mask_fields(params)
+     WHERE id > (SELECT obj_description('webhook_mask_fields'::regproc, 'pg_proc')::bigint)
+       AND action IN ('subscription.add', 'subscription.update') AND outcome = 'done'
+    RETURNING target
+)
+UPDATE webhook_subscriptions SET endpoint_masked = webhook_mask_path(endpoint_masked)
+ WHERE id = ANY (ARRAY(SELECT target::uuid FROM masked)) AND endpoint_masked <> webhook_mask_path(endpoint_masked);
 
--- Masks the URLs in an audit entry's parameters or an OAuth2 client, and keeps only the names of the client's parameters.
-CREATE OR REPLACE FUNCTION webhook_mask_fields(fields jsonb) RETURNS jsonb
-LANGUAGE plpgsql IMMUTABLE AS $$
-BEGIN
-    RETURN coalesce((
-        SELECT jsonb_object_agg(f.key, CASE
-                   WHEN f.key IN ('url', 'endpoint_masked', 'token_url') AND jsonb_typeof(f.value) = 'string'
-                        THEN to_jsonb(webhook_mask_path(f.value #>> '{}'))
-                   WHEN f.key = 'oauth2' AND jsonb_typeof(f.value) = 'object'
-                        THEN webhook_mask_fields(f.value)
-                   WHEN f.key = 'parameters' AND jsonb_typeof(f.value) = 'object'
-                        THEN to_jsonb(ARRAY(SELECT k FROM jsonb_object_keys(f.value) k ORDER BY k COLLATE "C"))
-                   ELSE f.value END)
-          FROM jsonb_each(fields) f), fields);
-END $$;
+-- oauth2_sealed has the whole client. This copy waited for the last step, because a form of 0.8.0 would save its masks.
+UPDATE webhook_subscriptions SET oauth2 = webhook_mask_fields(oauth2) WHERE oauth2 IS NOT NULL;
 
--- The comment tells the last step which audit entries 0.8.0 wrote after this one began.
--- It leaves a margin for entries that have their id, but are not yet committed.
-DO $$ BEGIN
-    EXECUTE format('COMMENT ON FUNCTION webhook_mask_fields IS %L',
-                   (SELECT coalesce(max(id), 0) - 1000 FROM webhook_operator_actions));
-END $$;
+DROP FUNCTION webhook_mask_fields;
+DROP FUNCTION webhook_mask_path;
+
+-- These four scopes made portal links, which grant more than they do. The right stays, under its own name.
+UPDATE webhook_api_tokens SET scopes = scopes || '{portal-links}'
+ WHERE role = 'admin' AND scopes @> '{tenants,deliveries,replays,subscriptions}' AND 'portal-links' <> ALL (scopes);

@@ -44,7 +44,7 @@ def test_paths_and_parameters_leave_the_database_even_if_saved_during_the_upgrad
     ids = [add_and_edit("before")]
     with monkeypatch.context() as patch:
         upgrade = command.upgrade
-        patch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0143"))
+        patch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0141"))
         migrate(url)
     assert TOKEN not in str(run(url, "SELECT params FROM webhook_operator_actions"))
     ids.append(add_and_edit("meanwhile"))
@@ -74,7 +74,7 @@ def test_a_token_that_made_portal_links_with_four_scopes_gets_the_scope_for_them
 
 
 def test_the_migration_masks_as_the_program_does(conn):
-    conn.execute((resource_path("migrations") / "sql/0142_secrets.sql").read_bytes())
+    conn.execute((resource_path("migrations") / "sql/0140_secrets.sql").read_bytes())
     paths = [f"/{word}/{word}x/x{word}/{word}" for word in _COMMON_PATH_SEGMENTS]
     for path in (*paths, "", "?***", "//a//in/", "/***/a?***", "/in?***", "/Hooks", "/v4"):
         url = f"https://[::1]:8443{path}"

@@ -10,8 +10,8 @@ from psycopg import Connection
 
 from fencepost.store.schema import execute_sql
 
-revision = "0142"
-down_revision = "0141"
+revision = "0140"
+down_revision = "0139"
 
 _MASK_SUBSCRIPTIONS = """
     WITH batch AS (SELECT id FROM webhook_subscriptions WHERE id > %s ORDER BY id LIMIT 500),
@@ -36,7 +36,7 @@ _MASK_AUDIT_ENTRIES = """
 
 def upgrade() -> None:
     """Programs of 0.8.0 keep running. The trail is immutable, and is masked when it is read."""
-    conn = execute_sql("0142_secrets.sql")
+    conn = execute_sql("0140_secrets.sql")
     _run_in_batches(conn, _MASK_SUBSCRIPTIONS, UUID(int=0))
     _run_in_batches(conn, _MASK_AUDIT_ENTRIES, 0)
 

@@ -5,10 +5,10 @@ Locks: ACCESS EXCLUSIVE on the environment, for a catalog change.
 
 from fencepost.store.schema import execute_sql
 
-revision = "0140"
-down_revision = "0139"
+revision = "0139"
+down_revision = "0138"
 
 
 def upgrade() -> None:
     """Programs of 0.8.0 keep running."""
-    execute_sql("0140_copies.sql")
+    execute_sql("0139_copies.sql")

@@ -12,8 +12,8 @@ from psycopg import Connection
 from fencepost.store.rows import fetch_value
 from fencepost.store.schema import execute_sql
 
-revision = "0143"
-down_revision = "0142"
+revision = "0141"
+down_revision = "0140"
 
 _BATCH_SIZE: Final = 2000
 _SET_RANGE: Final = """
@@ -35,10 +35,10 @@ _ERASE_FROM_AUDIT_LOG: Final = """
 
 def upgrade() -> None:
     """The functions come first, so that a removal by 0.8.0 erases as much from now on."""
-    conn = execute_sql("0143_removal.sql")
+    conn = execute_sql("0141_removal.sql")
     _commit(conn)
     _give_guest_logins_their_tenant(conn)
-    execute_sql("0143_recreated.sql")
+    execute_sql("0141_recreated.sql")
     for tenant, until in conn.execute(_LIST_REMOVED).fetchall():
         _erase_people(conn, {"tenant": tenant, "until": until, "limit": _BATCH_SIZE})
 
@@ -51,7 +51,7 @@ def _commit(conn: Connection[Any]) -> None:
 def _give_guest_logins_their_tenant(conn: Connection[Any]) -> None:
     after = 0
     while batch := conn.execute(_SET_RANGE, {"after": after}).fetchone():
-        execute_sql("0143_guest_logins.sql")
+        execute_sql("0141_guest_logins.sql")
         _commit(conn)
         _, after = batch
 

@@ -32,7 +32,7 @@ SELECT e.id AS event_id
                    LIMIT 1) IS NULL
             ELSE (SELECT true FROM webhook_retracted_events r WHERE r.event_id = e.id) END;
 
--- The guests that logged in to a dashboard of 0.8.0 since revision 0143 are among the newest entries.
+-- The guests that logged in to a dashboard of 0.8.0 since revision 0141 are among the newest entries.
 SELECT set_config('fencepost.after_id', (coalesce(max(id), 0) - 10000)::text, true),
        set_config('fencepost.last_id', coalesce(max(id), 0)::text, true)
   FROM webhook_operator_actions;
