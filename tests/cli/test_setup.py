@@ -330,6 +330,7 @@ def test_a_second_machine_keeps_what_the_database_stores(host, db_url, records, 
         "UPDATE webhook_publish_settings SET require_sealed = true, max_payload_bytes = 999999"
     )
     report_worker(records.conn, Keyring.parse(keys["keys"]))
+    records.conn.execute("UPDATE webhook_workers SET environment = 'production'")
     chosen = {"header_prefix": "Acme-", "retention_days": "365"}
     records.conn.cursor().executemany(
         "INSERT INTO webhook_settings VALUES (%s, %s)", chosen.items()
