@@ -185,6 +185,8 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     _check_retry_preset(fields)
     if fields.get("retry_preset", "") is None:  # "no preset" means the attempts that the form shows
         fields["max_attempts"] = field_text_to_api_value("max_attempts", submitted["max_attempts"])
+        if current and fields["max_attempts"]:  # the form has no field for the cap, so it stays
+            fields["backoff_cap_seconds"] = current.backoff_cap_seconds
     # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
     if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
         fields["tenant"] = tenant

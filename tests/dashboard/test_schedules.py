@@ -71,14 +71,16 @@ def test_an_edit_keeps_what_was_asked_for_unless_it_names_a_preset(
     assert stored(records) == {"a": expected}
 
 
-@pytest.mark.parametrize(("attempts", "expected"), [("24", (None, 24, 15, 3600)), ("", DEFAULT)])
-def test_no_preset_in_the_form_saves_the_attempts_that_it_shows(
+@pytest.mark.parametrize(("attempts", "expected"), [("24", (None, 24, 15, 43_200)), ("", DEFAULT)])
+def test_no_preset_in_the_form_saves_the_attempts_that_it_shows_and_keeps_the_delays(
     admin, post, records, attempts, expected
 ):
     path = f"/subscriptions/{records.subscription('a').id}"
     assert 'value="24"' in admin.get(f"{path}/edit").text
     assert post(admin, f"{path}/update", retry_preset="", max_attempts=attempts).status_code == 303
     assert stored(records) == {"a": expected}
+    assert post(admin, f"{path}/update", max_attempts="").status_code == 303
+    assert stored(records) == {"a": DEFAULT}
 
 
 @pytest.mark.slow
