@@ -47,6 +47,9 @@ class Databases:
             " AND dbid = (SELECT oid FROM pg_database WHERE datname = %s)",
             [name],
         )
+        if self._conn.execute("SELECT FROM pg_roles WHERE rolname = 'fencepost_owner'").rowcount:
+            # No migration replaces this comment with the name of its database.
+            self._conn.execute("COMMENT ON ROLE fencepost_owner IS 'Shared by all tests'")
 
     def search_webhooks(self, name):
         """Let a database's sessions find a new installation's tables without their schema."""

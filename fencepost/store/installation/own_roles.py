@@ -21,6 +21,7 @@ from fencepost.text import quote_name
 
 _SQL: Final = load_named_statements("installation/own_roles.sql")
 _MAX_LABEL_LENGTH: Final = 38  # with "fencepost_", a number and "_dashboard", a name has 63 bytes
+_MARK: Final = "Fencepost's roles for the database "
 
 
 class _Membership(NamedTuple):
@@ -70,8 +71,28 @@ def name_own_roles(conn: Connection[Any], schema: str) -> Roles:
 
 
 def is_taken(conn: Connection[Any], roles: Roles, schema: str) -> bool:
-    """Return whether another installation has these roles, or is being installed with them."""
-    return bool(list_other_users(conn, roles, schema, or_begun=True))
+    """Return whether another installation has these roles, is taking them, or left logins in them.
+
+    Roles that an administrator has made in advance have no mark, and are free.
+    """
+    if list_other_users(conn, roles, schema, or_begun=True):
+        return True
+    comment = _read_owners_comment(conn, roles)
+    if not comment.startswith(_MARK) or comment == _mark_of(conn):
+        return False
+    return bool(fetch_value(conn, _SQL.has_other_members, {"roles": list(roles.all)}))
+
+
+def plan_mark(conn: Connection[Any], roles: Roles, schema: str) -> sql.Composed | None:
+    """Return the statement that notes whose roles these are, since they outlive the database.
+
+    There is none for shared roles, or if it would replace an administrator's comment.
+    """
+    comment, mark = _read_owners_comment(conn, roles), _mark_of(conn)
+    is_replaceable = not comment or comment.startswith(_MARK)
+    if comment == mark or not is_replaceable or list_other_users(conn, roles, schema):
+        return None
+    return sql.SQL("COMMENT ON ROLE {} IS {}").format(sql.Identifier(roles.owner), mark)
 
 
 def list_other_users(
@@ -121,6 +142,14 @@ def revoke_former_roles(
     conn.execute("RESET ROLE")
     schemas = ", ".join(sql.Identifier(name).as_string() for name in (schema, views_of(schema)))
     conn.execute(f"REVOKE ALL ON SCHEMA {schemas} FROM {former}".encode())
+
+
+def _mark_of(conn: Connection[Any]) -> str:
+    return f"{_MARK}{fetch_value(conn, 'SELECT current_database()::text')}"
+
+
+def _read_owners_comment(conn: Connection[Any], roles: Roles) -> str:
+    return str(fetch_value(conn, _SQL.read_owners_comment, {"owner": roles.owner}))
 
 
 def _list_roles_with_rights(conn: Connection[Any], schema: str) -> list[Roles]:

@@ -14,6 +14,16 @@ SELECT 'the schema ' || quote_ident(n.nspname)
    AND n.nspname <> %(schema)s
  ORDER BY 1
 
+-- name: read_owners_comment
+SELECT coalesce(shobj_description(to_regrole(%(owner)s), 'pg_authid'), '')
+
+-- name: has_other_members
+SELECT EXISTS (SELECT FROM pg_auth_members m
+                 JOIN pg_roles r ON r.oid = m.roleid
+                 JOIN pg_roles l ON l.oid = m.member
+                WHERE r.rolname = ANY (%(roles)s) AND l.rolname <> ALL (%(roles)s)
+                  AND l.rolname <> current_user AND NOT l.rolsuper)
+
 -- name: list_role_prefixes
 SELECT DISTINCT held.prefix FROM {role_prefixes(%(schema)s)} held ORDER BY 1
 

@@ -89,6 +89,8 @@ def create_roles_and_schemas(
     failed_steps += _run_steps(conn, _iter_schema_steps(conn, roles, schema))
     _raise_if_required(conn, login, failed_steps, _WITHOUT_ROLES_ADVICE if could_lack_roles else "")
     without_roles.unmark(conn, schema)
+    if mark := own_roles.plan_mark(conn, roles, schema):
+        _execute_if_permitted(conn, mark)
     # Grant pg_read_all_stats if the login may. Without it, our roles cannot see the age of other
     # logins' transactions.
     admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")

@@ -131,6 +131,26 @@ def test_a_dump_that_is_restored_without_grants_gets_its_own_roles(guest, own_se
     assert trouble(guest, production) == trouble(guest, staging) == []
 
 
+def test_a_dropped_installations_logins_get_only_a_database_of_its_name(guest, own_server):
+    admin = own_server.superuser_url("postgres")
+    production, staging = map(own_server.superuser_url, ("production", "staging"))
+    run(
+        admin, "CREATE ROLE fencepost_producer; CREATE ROLE tester LOGIN IN ROLE fencepost_producer"
+    )
+    run(admin, "CREATE DATABASE staging")
+    guest.command(staging, "migrate")
+    run(as_login(staging, "tester"), PUBLISH)
+
+    run(admin, "DROP DATABASE staging WITH (FORCE)")
+    run(admin, "CREATE DATABASE production")
+    assert "GRANT fencepost_production_producer" in guest.command(production, "migrate").stderr
+    assert_is_shut_out(as_login(production, "tester"))
+
+    run(admin, "CREATE DATABASE staging")
+    guest.command(staging, "migrate")
+    run(as_login(staging, "tester"), PUBLISH)
+
+
 def test_first_migrations_at_once_take_different_roles(own_server):
     def prepare(url):
         with psycopg.connect(url, autocommit=True) as conn:
