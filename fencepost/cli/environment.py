@@ -78,7 +78,7 @@ def confirm_command(*, only: bool, yes: bool) -> None:
         require_typed_confirmation("send from it to the real endpoints", "send", yes=yes)
 
     with open_session(role="owner") as db:
-        after = confirm_environment(db, is_only=only, confirm=confirm)
+        after = confirm_environment(db, is_only=only, confirm=confirm, say=print_to_stderr)
     click.echo(f"This database belongs to {format_environment_names(*after.names)}.")
 
 
@@ -103,7 +103,7 @@ def detach(*, force: bool, yes: bool) -> None:
         require_typed_confirmation(action, "detach", yes=yes)
 
     with open_session(role="owner") as db:
-        has_changed = detach_copy(db, is_forced=force, confirm=confirm)
+        has_changed = detach_copy(db, is_forced=force, confirm=confirm, say=print_to_stderr)
     name = format_environment_names(db.settings.environment)
     if has_changed:
         click.echo(f"This copy now belongs to {name}, and has no subscriptions.")

@@ -12,11 +12,14 @@ from fencepost.settings import Settings
 from fencepost.store.connections import connect_without_role, find_schema, take_role
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl, environment
+from fencepost.store.installation.choices import store_choices
 from fencepost.store.installation.environment import AcceptedEnvironments, format_environment_names
 from fencepost.store.schema import check_schema_compatible
 
 Confirm = Callable[[AcceptedEnvironments], object]
 """Asks the user before a change, and raises if they decline."""
+
+type _Say = Callable[[str], object]
 
 _CONNECT_SECONDS: Final = 10
 
@@ -68,7 +71,7 @@ def read_environments(ctx: OperationContext) -> AcceptedEnvironments:
 
 
 def confirm_environment(
-    ctx: OperationContext, *, is_only: bool, confirm: Confirm
+    ctx: OperationContext, *, is_only: bool, confirm: Confirm, say: _Say
 ) -> AcceptedEnvironments:
     """Accept the caller's environment, and return all that are accepted now."""
     require_name(ctx.settings)
@@ -78,10 +81,12 @@ def confirm_environment(
     with ctx.transaction() as conn:
         environment.accept_environment(conn, environments.name, is_only=is_only)
         _audit_environment_change(ctx, "confirm", environments)
+        if not environments.is_accepted:
+            _store_settings(ctx, say)
     return read_environments(ctx)
 
 
-def detach_copy(ctx: OperationContext, *, is_forced: bool, confirm: Confirm) -> bool:
+def detach_copy(ctx: OperationContext, *, is_forced: bool, confirm: Confirm, say: _Say) -> bool:
     """Make a copy safe for the caller's environment. Return False if that was done before."""
     environments = read_environments(ctx)
     if environments.is_detached and environments.is_accepted and not is_forced:
@@ -92,9 +97,16 @@ def detach_copy(ctx: OperationContext, *, is_forced: bool, confirm: Confirm) -> 
     def detach() -> None:
         environment.isolate_cloned_database(ctx.conn, environments.name)
         _audit_environment_change(ctx, "detach", environments)
+        _store_settings(ctx, say)
 
     ddl.run_transaction_with_retries(ctx.conn, detach)
     return True
+
+
+def _store_settings(ctx: OperationContext, say: _Say) -> None:
+    """Store what ``migrate`` could not, while the database was another environment's."""
+    for change in store_choices(ctx.conn, ctx.settings, "migrate"):
+        say(f"Note: {change}.")
 
 
 def _require_cloned_database(environments: AcceptedEnvironments, *, is_forced: bool) -> None:

@@ -31,7 +31,11 @@ END $$;
 
 -- The instance is the server's start time, the database's name and this table's oid, as a program last saw them.
 -- Only the first may have changed. Without an instance, any database that could send may be a copy.
+-- Restores into fresh servers repeat the oid. But a restore writes the row no later than it adds the primary key,
+-- while a program that ran here wrote it afterwards.
 UPDATE webhook_environment e
    SET origin = webhook_read_origin()
- WHERE substring(e.instance FROM ' (.*)') = substring(fencepost_instance() FROM ' (.*)')
+ WHERE e.instance = fencepost_instance()
+    OR (substring(e.instance FROM ' (.*)') = substring(fencepost_instance() FROM ' (.*)')
+        AND age(e.xmin) < (SELECT age(c.xmin) FROM pg_constraint c WHERE c.conrelid = e.tableoid AND c.contype = 'p'))
     OR (e.instance IS NULL AND NOT EXISTS (SELECT FROM webhook_subscriptions) AND NOT EXISTS (SELECT FROM webhook_sources));

@@ -15,6 +15,7 @@ from fencepost.publish import publish
 from fencepost.store import schema
 from fencepost.store.health import mail
 from fencepost.store.installation import environment
+from fencepost.store.installation.choices import read_choices
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.dumps import Dump
 from support.fan_outs import fan_out_and_lease
@@ -80,6 +81,18 @@ def test_staging_copy_sends_only_after_detach_and_only_to_new_endpoints(
         guest.command(copy, "verify")
     assert len(guest.arrived()) == sent
     assert "FENCEPOST_KEYS" not in caplog.text
+
+
+@pytest.mark.parametrize("command", ["detach", "confirm"])
+def test_a_copy_takes_the_settings_of_its_new_environment(guest, url, copy_of, command):
+    staging = {"environment": "staging", "require_sealed": "1", "retention_days": "400"}
+    with copy_of(url) as copy:
+        guest.command(copy, "migrate", **staging)
+        guest.command(copy, "environment", command, "--yes", **staging)
+        with pytest.raises(psycopg.Error, match="FENCEPOST_REQUIRE_SEALED"):
+            pay(copy)
+        with psycopg.connect(copy) as conn:
+            assert read_choices(conn)["retention_days"] == "400"
 
 
 def test_worker_sends_without_a_restart_once_its_environment_is_confirmed(guest, url):
@@ -237,6 +250,26 @@ def test_previous_release_needs_no_confirmation_after_a_restart_but_its_dump_doe
     Dump(PREVIOUS).restore(empty_url)
     schema.migrate(empty_url)
     assert not accepts(empty_url, "production")
+
+
+@pytest.mark.parametrize("options", [(), ("--single-transaction",)])
+def test_previous_releases_dump_is_recognised_on_an_identical_server(
+    start_server, empty_url, restore, options
+):
+    Dump(PREVIOUS).restore(empty_url)
+    first, second = start_server("first"), start_server("second")
+    restore(empty_url, first.url(), "--no-owner", "--no-acl", *options)
+    assert accepts(first.url(), "production")  # as that release's programs do when they start
+    restore(first.url(), second.url(), "--no-owner", "--no-acl", *options)
+    oid = "SELECT 'webhook_environment'::regclass::oid"
+    assert run(first.url(), oid) == run(second.url(), oid)
+    first.stop()
+    first.start()
+
+    for server in (first, second):
+        schema.migrate(server.url())
+    assert accepts(first.url(), "production")
+    assert not accepts(second.url(), "production")
 
 
 @pytest.mark.quick
