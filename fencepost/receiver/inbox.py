@@ -6,7 +6,12 @@ from datetime import timedelta
 from typing import ClassVar, Final, LiteralString
 
 from fencepost import connections
-from fencepost.receiver.signatures import Headers, find_headers, list_verified_keys, message_id_of
+from fencepost.receiver.signatures import (
+    Headers,
+    list_delivery_ids,
+    list_verified_keys,
+    message_id_of,
+)
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("inbox.sql")
@@ -92,7 +97,7 @@ class Inbox:
     def _record_request_params(self, headers: Headers) -> dict[str, object]:
         event = message_id_of(headers)
         if self._endpoint is None:
-            names = _list_names_of_endpoint(headers, list_verified_keys(event))
+            names = _list_names_of_endpoint(headers)
         else:
             names = {str(self._endpoint)}
         return {
@@ -101,17 +106,16 @@ class Inbox:
         }
 
 
-def _list_names_of_endpoint(headers: Headers, keys: list[bytes]) -> set[str]:
+def _list_names_of_endpoint(headers: Headers) -> set[str]:
     """Return the names under which to record a request. It is new only if all of them are.
 
     The keys tell endpoints apart, but change in a rotation. The delivery's id outlasts that, but is
     not signed, so it can only make a request a duplicate. Where either is missing, the request
     gets the empty name, which counts for all endpoints.
     """
-    if not keys:
+    if not (keys := list_verified_keys(headers)):
         return {""}
-    # The header's prefix is the sender's choice.
-    deliveries = find_headers(headers, lambda name: name.endswith("-delivery"))
+    deliveries = list_delivery_ids(headers)
     names = {_name_by_hash("delivery", each.encode(errors="replace")) for each in deliveries}
     return (names or {""}) | {_name_by_hash("secret", key) for key in keys}
 

@@ -10,8 +10,8 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from contextvars import ContextVar
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, NamedTuple, Protocol, cast
 
 type Scheme = Literal["standard", "stripe", "prefixed", "ed25519", "github", "shopify", "svix"]
@@ -40,8 +40,6 @@ type Headers = _HeaderMapping | _HeaderPairs
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
 """
-
-_last_verified: Final = ContextVar[tuple[Headers, list[bytes]]]("last_verified")
 
 
 class Custom(NamedTuple):
@@ -218,16 +216,24 @@ def _verify_single_signature(
 def _accept(headers: Headers, matching_keys: list[bytes]) -> None:
     if not matching_keys:
         raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
-    _last_verified.set((headers, matching_keys))
+    list_verified_keys(headers)[:] = matching_keys
 
 
-def list_verified_keys(message_id: str) -> list[bytes]:
-    """Return the keys that signed an event, if this thread or task has just verified it."""
-    with suppress(LookupError, RefusedError):
-        headers, keys = _last_verified.get()
-        if message_id_of(headers) == message_id:
-            return keys
+def list_verified_keys(headers: Headers) -> list[bytes]:
+    """Return the keys that signed a request, if this process has just verified it."""
+    event_ids = find_headers(headers, lambda name: name == "webhook-id")
+    return _keys_of_request(*event_ids, *list_delivery_ids(headers))
+
+
+# A framework may verify in another thread or context than it handles the request in.
+@lru_cache(maxsize=4096)
+def _keys_of_request(*_ids: str) -> list[bytes]:
     return []
+
+
+def list_delivery_ids(headers: Headers) -> list[str]:
+    """Return the unsigned ids of the request's delivery, under whatever prefix the sender uses."""
+    return find_headers(headers, lambda name: name.endswith("-delivery"))
 
 
 def _secrets_as_strings(secrets: object) -> list[str]:

@@ -17,7 +17,7 @@ from fencepost.receiver import Inbox, MalformedHeaderError, MissingHeaderError
 from support import libraries
 from support.waiting import eventually
 
-EVENT = "0193b6f2-7c1e-7000-8000-000000000001"
+EVENT = "0193b6f2-7c1e-7000-8000-00000000b0c5"  # no test verifies a request with this id
 
 
 def request(event: str = EVENT) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """Without a name, ``Inbox`` tells endpoints apart by what ``verify`` has proved."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -27,9 +28,9 @@ def url(receivers_url):
 def sign(secrets, delivery, header="Fencepost-Delivery"):
     now = int(time.time())
     signature = signatures.sign(
-        "standard", secrets=secrets, message_id="e1", timestamp=now, body=b""
+        "standard", secrets=secrets, message_id="copied", timestamp=now, body=b""
     )
-    headers = {"webhook-id": "e1", "webhook-timestamp": str(now), **dict([signature])}
+    headers = {"webhook-id": "copied", "webhook-timestamp": str(now), **dict([signature])}
     return headers | ({header: delivery} if delivery else {})
 
 
@@ -74,8 +75,8 @@ def test_a_replay_after_a_rotation_is_a_duplicate(url, header):
 
 def test_a_row_without_an_endpoint_counts_for_all(url):
     with psycopg.connect(url) as conn:
-        conn.execute("INSERT INTO webhook_inbox (endpoint, webhook_id) VALUES ('', 'e1')")
-        assert not Inbox(conn, endpoint="billing").once({"webhook-id": "e1"})
+        conn.execute("INSERT INTO webhook_inbox (endpoint, webhook_id) VALUES ('', 'copied')")
+        assert not Inbox(conn, endpoint="billing").once({"webhook-id": "copied"})
     assert not handle(url, sign([OLD], "d1"))
     assert not handle(url, sign([OTHER], "d2"))
 
@@ -86,3 +87,11 @@ def test_another_events_verification_proves_nothing(url):
         assert Inbox(conn).once({"webhook-id": "e2", "Fencepost-Delivery": "d1"})
         verify(b"", sign([OTHER], "d2"), OTHER)
         assert not Inbox(conn).once({"webhook-id": "e2", "Fencepost-Delivery": "d2"})
+
+
+def test_requests_may_be_verified_in_another_thread_and_before_any_is_handled(url):
+    requests = [sign([OLD], "d1"), sign([OTHER], "d2")]
+    with ThreadPoolExecutor(1) as pool:
+        list(pool.map(lambda headers: verify(b"", headers, [OLD, OTHER]), requests))
+    with psycopg.connect(url) as conn:
+        assert [Inbox(conn).once(each) for each in requests * 2] == [True, True, False, False]
