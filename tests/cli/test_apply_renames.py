@@ -107,3 +107,19 @@ def test_the_plan_counts_the_deliveries_that_a_removal_ends(apply, records):
         "    waiting deliveries that will never be sent: 3\n"
         "    dead letters that can no longer be replayed: 2\n"
     ) in apply([], "--prune", "--dry-run").stdout
+
+
+@pytest.mark.parametrize("names", [("billing-old", "billing"), ("billing-new", "billing")])
+def test_a_name_that_passes_to_another_subscription_needs_the_ids(apply, fencepost, names):
+    urls = ("https://old.example/", "https://new.example/")
+    apply([{"name": "billing", "url": urls[0]}, {"name": "billing-new", "url": urls[1]}])
+    before = list_ids(fencepost)
+    ids = before["billing"], before["billing-new"]
+    entries = [{"name": name, "url": url} for name, url in zip(names, urls, strict=True)]
+
+    refusal = apply(entries, "--prune", status=2).stderr
+
+    assert [f"`id: {id_}`" in refusal for id_ in ids] == [True, True]
+    assert list_ids(fencepost) == before
+    apply([entry | {"id": id_} for entry, id_ in zip(entries, ids, strict=True)], "--prune")
+    assert list_ids(fencepost) == dict(zip(names, ids, strict=True))

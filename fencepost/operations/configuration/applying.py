@@ -19,7 +19,11 @@ from fencepost.operations.configuration.reading import (
     ConfigFile,
     SectionEntry,
 )
-from fencepost.operations.configuration.renames import find_renames, require_plain_rename
+from fencepost.operations.configuration.renames import (
+    find_renames,
+    refuse_exchanged_urls,
+    require_plain_rename,
+)
 from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import parse_source_spec as read_source
 from fencepost.operations.subscriptions import add_validated_subscription, apply_validated_change
@@ -148,7 +152,6 @@ class Plan:
         self._keyring = ctx.endpoint_keyring
         self._endpoint_rules = ctx.settings.endpoint_url_rules
         self._line_by_entry_key: dict[tuple[str | None, ...], int] = {}
-        self._ids_in_file = {entry.fields.get("id") for entry in file.subscriptions}
         snapshot.take_config_apply_lock(ctx.conn)
         self._removed_tenants = snapshot.read_removed_tenant_ids(ctx.conn)
         prunes_all = prune and tenant is None and not file.is_import
@@ -380,21 +383,24 @@ class Plan:
         self, subs: list[Subscription], *, prune: bool, tenant: str | None
     ) -> None:
         stored = defaultdict(list)
-        matches = self._imported.matches
-        matched = {sub.id for sub in matches.values() if sub}
+        by_id = {(sub.tenant, str(sub.id)): sub for sub in subs}
+        olds: dict[SectionEntry, Subscription | None] = dict(self._imported.matches)
+        for entry in self._file.subscriptions:
+            if sub := by_id.pop((entry.fields.get("tenant"), entry.fields.get("id", "")), None):
+                olds[entry] = sub
+        matched = {sub.id for sub in olds.values() if sub}
         for sub in subs:
             if sub.id not in matched:
                 stored[sub.name, sub.tenant].append(sub)
-        olds: dict[SectionEntry, Subscription | None] = {}
-        for entry in self._file.subscriptions:
-            if entry in matches:
-                olds[entry] = matches[entry]
-            else:
-                olds[entry] = self._pop_matching_subscription(
-                    entry, stored[_name_and_tenant(entry)]
-                )
+        by_name = {
+            entry: self._pop_matching_subscription(entry, stored[_name_and_tenant(entry)])
+            for entry in self._file.subscriptions
+            if entry not in olds
+        }
+        olds |= by_name
         unlisted = [sub for namesakes in stored.values() for sub in namesakes]
         pruned = self._choose_pruned(unlisted, tenant) if prune else {}
+        refuse_exchanged_urls(self._ctx, self._file, by_name, pruned.values())
         for section, globs in (("subscriptions", ["*"]), ("alerts", [ALERT_EVENT_TYPE_GLOB])):
             entries = self._file.sections.get(section, ())
             new = {
@@ -445,17 +451,13 @@ class Plan:
     ) -> Subscription | None:
         """Remove and return the stored subscription that an entry stands for, if there is one.
 
-        An entry with an ``id`` matches by id, or else by URL, as ids differ between installations.
+        An ``id`` that is not stored may be another installation's, so then the URL decides.
         """
-        id_ = entry.fields.get("id")
         matches = namesakes
-        if id_ is not None:
+        if entry.fields.get("id") is not None:
             urls = unseal_urls(self._conn, self._keyring, [sub.id for sub in namesakes])
-            unclaimed = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids_in_file)
-            matches = [sub for sub in namesakes if str(sub.id) == id_]
-            matches = matches or [
-                sub for sub in unclaimed if urls.get(sub.id) == entry.fields.get("url")
-            ]
+            url = entry.fields.get("url")
+            matches = [sub for sub in reversed(namesakes) if urls.get(sub.id) == url]
         elif len(namesakes) > 1:
             self._file.record_problem(
                 entry.line,

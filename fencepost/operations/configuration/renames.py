@@ -22,21 +22,13 @@ def find_renames(
 ) -> dict[SectionEntry, Subscription]:
     """Pair new entries, given with their event types, with subscriptions that the file lacks.
 
-    An entry's ``id`` decides. Otherwise the URL does, if the subscription would be removed or would
-    get some of the same events. Whatever has several partners is a problem of the file.
+    The URL decides, if the subscription would be removed or would get some of the same events.
+    Whatever has several partners is a problem of the file.
     """
-    by_id = {(sub.tenant, str(sub.id)): sub for sub in unlisted}
-    renames = {
-        entry: sub
-        for entry in entries
-        if (sub := by_id.pop((entry.fields.get("tenant"), entry.fields.get("id", "")), None))
-    }
-    unpaired = [entry for entry in entries if entry not in renames]
-    if not unpaired:
-        return renames
-    by_url = _group_by_url(ctx, by_id.values())
+    by_url = _group_by_url(ctx, unlisted if entries else ())
+    renames = {}
     twins = {}
-    for entry in unpaired:
+    for entry in entries:
         same_url = by_url[entry.fields.get("tenant"), _normal_url(ctx, entry)]
         twins[entry] = _choose_twins(entry, entries[entry], same_url, pruned)
     claims = Counter(sub.id for subs in twins.values() for sub in subs)
@@ -48,11 +40,37 @@ def find_renames(
     return renames
 
 
+def refuse_exchanged_urls(
+    ctx: OperationContext,
+    file: ConfigFile,
+    namesakes: Mapping[SectionEntry, Subscription | None],
+    pruned: Collection[Subscription],
+) -> None:
+    """Refuse to pass a URL between subscriptions, since their names may have passed instead."""
+    by_url = _group_by_url(ctx, [*filter(None, namesakes.values()), *pruned])
+    holders = {
+        entry: by_url[entry.fields.get("tenant"), _normal_url(ctx, entry)] for entry in namesakes
+    }
+    staying = {sub.id for entry, sub in namesakes.items() if sub and sub in holders[entry]}
+    removed = {sub.id for sub in pruned}
+    for entry, own in namesakes.items():
+        if own and own.id in staying:
+            continue
+        for sub in holders[entry]:
+            # A new entry with a removed subscription's URL is a plain rename.
+            if sub.id not in staying and (own or sub.id not in removed):
+                file.record_problem(
+                    entry.line,
+                    f"this takes the URL that {sub.name!r} gives up; if it is that subscription,"
+                    f" add `id: {sub.id}`, and otherwise apply one change at a time",
+                )
+
+
 def require_plain_rename(
     file: ConfigFile, entry: SectionEntry, kept: Subscription, changes: Sequence[str]
 ) -> None:
     """Refuse to change more than the name of a subscription that may be another file's."""
-    if entry.fields.get("id") != str(kept.id) and len(changes) > 1:
+    if len(changes) > 1:
         _record_doubt(file, entry, kept)
 
 
