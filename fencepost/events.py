@@ -18,7 +18,7 @@ from uuid import UUID
 from fencepost import pydantic_dumps
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
-from fencepost.payload_parts import checked_classes_in, refuse_mapped_row
+from fencepost.payload_parts import checked_parts_of, refuse_mapped_row
 from fencepost.text import escape_to_one_line
 
 type IdLike = str | int | UUID | Enum
@@ -339,7 +339,7 @@ def encode_payload(payload: object, content_type: str) -> bytes:
         raise InvalidInputError(
             "payload", f"a payload must be bytes, unless it is {JSON_CONTENT_TYPE}{advice}"
         )
-    text = payload if isinstance(payload, str) and _is_json_text(payload) else _dump_json(payload)
+    text = payload if isinstance(payload, str) and is_json_text(payload) else _dump_json(payload)
     return text.encode("utf-8", "backslashreplace")
 
 
@@ -357,7 +357,7 @@ def _dump_json(payload: object) -> str:
         ) from None
 
 
-def _is_json_text(text: str) -> bool:
+def is_json_text(text: str) -> bool:
     """Recognise what ``json.dumps`` writes. A bare number or word could as well be an id."""
     start = text.lstrip("\ufeff \t\r\n")
     if not start.startswith(("{", "[", '"')):
@@ -391,7 +391,7 @@ def _structured_value_to_dict(value: Any) -> object:  # noqa: ANN401 - the value
             return pydantic_dumps.dump_dataclass(value, _to_json_value)
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
     if hasattr(type(value), "__struct_fields__") and (msgspec := sys.modules.get("msgspec")):
-        checked_classes_in(value)  # msgspec dumps a row that is a dataclass without asking us
+        checked_parts_of(value)  # msgspec dumps a row that is a dataclass without asking us
         return msgspec.to_builtins(value, enc_hook=_to_json_value)
     if isinstance(value, Mapping):
         return dict(value)

@@ -4,12 +4,14 @@ What a row holds depends on what its session happens to have loaded, and on colu
 later. None of these libraries is a dependency, so they are taken from ``sys.modules``.
 """
 
+import io
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from fencepost.errors import InvalidInputError
 
@@ -29,22 +31,72 @@ def refuse_mapped_row(kind: type) -> None:
         )
 
 
-def checked_classes_in(payload: object) -> set[type]:
-    """Return the classes of a value and of its parts at any depth, none of which may be a row."""
+def checked_parts_of(payload: object) -> list[object]:
+    """Return a value and its parts at any depth, outer ones first. None may be a row."""
     classes = set()
-    seen = {}  # keeps each value alive, so that its id is not used again
+    seen: dict[int, object] = {}  # keeps each value alive, so that its id is not used again
     waiting = [payload]
     while waiting:
-        value = waiting.pop()
-        kind = type(value)
+        value: Any = waiting.pop()
+        kind: type = type(value)
         if kind in _SCALARS or id(value) in seen:
             continue
         seen[id(value)] = value
         if kind not in classes:
             refuse_mapped_row(kind)
             classes.add(kind)
-        waiting += _parts_of(value)
-    return classes
+        if is_iterator(kind):
+            waiting += _read_ahead(value, reversed(seen.values()))
+        else:
+            waiting += _parts_of(value)
+    return list(seen.values())
+
+
+@lru_cache(maxsize=1024)
+def is_iterator(kind: type) -> bool:
+    """Return whether reading a value of this class uses it up. A file is left to its serializer."""
+    return issubclass(kind, Iterator) and not issubclass(kind, io.IOBase)
+
+
+class _RepeatableIterator:
+    """Starts again after its end, so that every dump gets all items."""
+
+    def __init__(self, items: list[object]) -> None:
+        self.items = items
+        self.rewind()
+
+    def rewind(self) -> None:
+        self._rest = iter(self.items)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> object:
+        try:
+            return next(self._rest)
+        except StopIteration:
+            self.rewind()
+            raise
+
+
+def _read_ahead(iterator: Iterator[object], holders: Iterable[object]) -> list[object]:
+    """Return an iterator's items, and put them back into the field that holds it."""
+    if isinstance(iterator, _RepeatableIterator):
+        iterator.rewind()
+        return iterator.items
+    for holder in holders:
+        kind: type = type(holder)
+        for name in _dumped_attributes(kind):
+            if getattr(holder, name, None) is iterator:
+                items = list(iterator)
+                with suppress(AttributeError, TypeError):  # it cannot be set
+                    object.__setattr__(holder, name, _RepeatableIterator(items))
+                    return items
+    raise InvalidInputError(
+        "payload",
+        f"the payload holds a {type(iterator).__name__}, which can be read only once;"
+        " pass a list instead",
+    )
 
 
 def _parts_of(value: Any) -> Iterable[object]:  # noqa: ANN401 - of any library's class

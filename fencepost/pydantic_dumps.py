@@ -3,11 +3,14 @@
 import re
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import fields
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
 from typing import Any, Final, get_type_hints
 
-from fencepost.payload_parts import COLLECTIONS, checked_classes_in
+from fencepost.errors import InvalidInputError
+from fencepost.payload_parts import COLLECTIONS, checked_parts_of, is_iterator
 
 _RULE_PATTERN: Final = re.compile(r"\bexclude=True|\bexclude_if=|\b(Plain|Wrap)Serializer\(")
 _RULE_KEYS: Final = ("serialization_exclude", "serialization_exclude_if", "serialization_alias")
@@ -45,10 +48,98 @@ def _dump_by_aliases(value: object, dump: Callable[..., object]) -> object:
 
     Pydantic's ``by_alias`` overrules every nested class. Where they differ, two dumps are merged.
     """
-    choices = {_uses_aliases(kind) for kind in checked_classes_in(value)}
+    parts = checked_parts_of(value)
+    classes: set[type] = set(map(type, parts))
+    if any(map(_trial_serializer, classes)):
+        _Trial().run(parts)
+    choices = set(map(_uses_aliases, classes))
     if False not in choices:
         return dump(by_alias=True)
     return _merge_dumps(value, dump(by_alias=False), dump(by_alias=True), by_alias=True)
+
+
+class _Trial:
+    """Pydantic dumps a serializer's result without showing it, so a trial dump searches it."""
+
+    def __init__(self) -> None:
+        self._tried: dict[int, object] = {}  # keeps each value alive, and so its id
+        self._refusal: InvalidInputError | None = None
+
+    def run(self, parts: list[object]) -> None:
+        """Search what these parts' serializers return, before an outer part's dump can read it."""
+        token = _current_trial.set(self)
+        try:
+            for part in reversed(parts):
+                kind: type = type(part)
+                if (serializer := _trial_serializer(kind)) and id(part) not in self._tried:
+                    self._tried[id(part)] = part
+                    self._dump(serializer, part)
+        finally:
+            _current_trial.reset(token)
+
+    def search(self, result: object) -> None:
+        """Search a serializer's result."""
+        try:
+            self.run(checked_parts_of(result))
+        except InvalidInputError as refusal:
+            self._refusal = refusal  # Pydantic wraps it, and in a union ignores it
+            raise
+
+    def _dump(self, serializer: Any, value: object) -> None:  # noqa: ANN401
+        private = getattr(value, "__pydantic_private__", None) or {}
+        for part in (*getattr(value, "__dict__", {}).values(), *private.values()):
+            kind: type = type(part)
+            if is_iterator(kind):
+                checked_parts_of(part)  # refuses one that the trial could use up
+        try:
+            serializer.to_python(value, mode="json", by_alias=True, warnings=False, fallback=id)
+        except Exception:  # noqa: BLE001 - it is our refusal, or the real dump reports it
+            checked_parts_of(value)  # rewinds its iterators
+        if self._refusal:
+            raise self._refusal
+
+
+_current_trial: Final = ContextVar[_Trial]("current_trial")
+
+
+@lru_cache(maxsize=1024)
+def _trial_serializer(kind: type) -> Any:  # noqa: ANN401
+    """Return a serializer that searches what a class's own serializers return, if it has any."""
+    if not hasattr(kind, "__pydantic_serializer__") and not is_dataclass(kind):
+        return None
+    functions = []
+
+    def copy(schema: Any) -> Any:  # noqa: ANN401
+        if type(schema) in (list, tuple):
+            return type(schema)(map(copy, schema))
+        if type(schema) is not dict:
+            return schema
+        copied = {key: copy(part) for key, part in schema.items()}
+        if schema.get("cls") is kind:
+            copied["cls"] = object  # or Pydantic would reuse the class's own serializer
+        if _is_custom(function := schema.get("function")) and callable(function):
+            functions.append(function)
+            copied["function"] = partial(_call_and_search_result, function)
+        return copied
+
+    with suppress(Exception):  # Pydantic cannot describe the class, so it runs no serializer of it
+        schema = copy(dict(_adapter_for(kind).core_schema))
+        if functions:
+            return sys.modules["pydantic_core"].SchemaSerializer(schema)
+    return None
+
+
+def _is_custom(function: object) -> bool:
+    return bool(function) and str(getattr(function, "__module__", "")).split(".")[0] != "pydantic"
+
+
+def _call_and_search_result(function: Callable[..., Any], *arguments: object) -> object:
+    result = function(*arguments)
+    kind: type = type(result)
+    if is_iterator(kind):
+        result = list(result)
+    _current_trial.get().search(result)
+    return result
 
 
 @lru_cache(maxsize=1024)
@@ -128,8 +219,7 @@ def _finds_rule(schema: object, kind: type) -> bool:
         return any(_finds_rule(each, kind) for each in schema)
     if not isinstance(schema, dict):
         return False
-    serializer = schema.get("serialization", {}).get("function")
-    if serializer and str(getattr(serializer, "__module__", "")).split(".")[0] != "pydantic":
+    if _is_custom(schema.get("serialization", {}).get("function")):
         return True
     if any(map(schema.get, _RULE_KEYS)):
         return True

@@ -3,8 +3,9 @@
 import asyncio
 import json
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import psycopg
@@ -79,6 +80,39 @@ def computed(row):
     return Computing()
 
 
+class Lazy(BaseModel, frozen=True):
+    data: Iterable[Any]
+
+
+def from_field_serializer(row):
+    class Loading(BaseModel):
+        data: int = 1
+        parent: Loading | None = None
+
+        @pydantic.field_serializer("data")
+        def load(self, _value, _info):
+            yield row
+
+    return Loading()
+
+
+def from_model_serializer(row):
+    class Envelope(BaseModel):
+        @pydantic.model_serializer(mode="wrap")
+        def wrap(self, handler):
+            return handler(self) | {"data": row}
+
+    return Envelope()
+
+
+def from_annotation(row):
+    @dataclass
+    class Loading:
+        data: list[Annotated[int, pydantic.PlainSerializer(lambda _id: row)]]
+
+    return Loading([1])
+
+
 PLACES = {
     "alone": lambda row: row,
     "dict": lambda row: {"all": [(row,)]},
@@ -89,6 +123,12 @@ PLACES = {
     "computed field": computed,
     "root model": RootModel[Any],
     "struct": lambda row: Struct([Plain(row)]),
+    "iterable field": lambda row: Lazy(data=[row]),
+    "generator": lambda row: Open(data=(each for each in [row])),
+    "field serializer": from_field_serializer,
+    "model serializer": from_model_serializer,
+    "annotated serializer": from_annotation,
+    "nested serializer": lambda row: Open(data=[from_model_serializer(from_field_serializer(row))]),
 }
 
 
@@ -135,6 +175,30 @@ def test_row_in_an_excluded_field_is_no_part_of_the_payload():
         account: Any = Field(exclude=True)
 
     assert json.loads(encode_payload(Paid(account=Account()), JSON_CONTENT_TYPE)) == {}
+
+
+def test_iterable_field_and_serializers_without_a_row_are_sent_whole_every_time():
+    payload = from_model_serializer([Lazy(data=[1, 2]), from_field_serializer(3)])
+    expected = {"data": [{"data": [1, 2]}, {"data": [3], "parent": None}]}
+    for _ in range(2):
+        assert json.loads(encode_payload(payload, JSON_CONTENT_TYPE)) == expected
+
+
+def test_iterator_that_cannot_be_searched_is_refused():
+    with pytest.raises(InvalidInputError, match="pass a list"):
+        encode_payload(Open(data={"all": iter([Account()])}), JSON_CONTENT_TYPE)
+
+
+def test_iterator_that_only_a_serializer_reads_is_refused_and_not_sent_empty():
+    class Streaming(BaseModel):
+        lines: Any = Field(exclude=True)
+
+        @pydantic.model_serializer
+        def dump(self):
+            return list(self.lines)
+
+    with pytest.raises(InvalidInputError, match="pass a list"):
+        encode_payload(Streaming(lines=iter([1])), JSON_CONTENT_TYPE)
 
 
 def test_django_row_is_refused_with_the_same_advice():
