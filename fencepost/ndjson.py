@@ -71,7 +71,7 @@ class ParsedEventLine:
     event_type: str
     content_type: str
     payload: bytes = field(repr=False)
-    """The source bytes of ``payload``, or the decoded ``payload_base64``."""
+    """The bytes of ``payload`` or of the JSON text in it, or the decoded ``payload_base64``."""
     idempotency_key: str | None = None
     address: EventRoutingAndRefs = field(default=EventRoutingAndRefs(), repr=False)
 
@@ -163,6 +163,8 @@ def _read_payload(number: int, members: Mapping[str, JsonMember], text: str) -> 
         message = "give either payload or payload_base64."
         raise InvalidLineError(number, "payload", message)
     if member is not None:
+        if isinstance(member.value, str) and payloads.is_json_text(member.value):
+            return payloads.encode_payload(member.value, payloads.JSON_CONTENT_TYPE)
         # The line was decoded as strict UTF-8, so encoding this slice gives the original bytes.
         return text[member.start : member.end].encode("utf-8")
     try:

@@ -47,12 +47,29 @@ CREATE FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $_$
+DECLARE
+    json_text text;
 BEGIN
+    -- A string that holds a JSON object, array or quoted string is sent as that JSON, as publish() sends it.
+    IF jsonb_typeof(payload) = 'string' AND payload #>> '{}' ~ E'^[\\uFEFF \\t\\r\\n]*[[{"]' THEN
+        json_text := payload #>> '{}';
+        -- This block writes nothing, so its subtransaction gets no id. (IS JSON needs PostgreSQL 16.)
+        BEGIN
+            -- A byte order mark, NaN and too deep a nesting count as JSON here, so that they are refused below.
+            PERFORM regexp_replace(regexp_replace(json_text, E'^\\uFEFF', ''), 'NaN|Infinity', '0', 'g')::json;
+        EXCEPTION
+            WHEN statement_too_complex THEN
+                NULL;
+            WHEN data_exception THEN
+                json_text := NULL;
+        END;
+    END IF;
     -- The text of a jsonb value is JSON. Only its depth or a charset could be refused.
     RETURN (fencepost_take_in_event(
         event_type, content_type, idempotency_key, tenant COLLATE "default", subscription,
-        convert_to(payload::text, 'UTF8'), refs,
-        is_valid_json => content_type COLLATE "C" = 'application/json' AND NOT payload @? 'strict $.**{64}')).event_id;
+        convert_to(coalesce(json_text, payload::text), 'UTF8'), refs,
+        is_valid_json => json_text IS NULL AND content_type COLLATE "C" = 'application/json'
+            AND NOT payload @? 'strict $.**{64}')).event_id;
 END $_$;
 COMMENT ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) IS 'Publish a JSON value as an event in this transaction.';
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;

@@ -110,3 +110,32 @@ END $$;
 
 -- This comes last, because it blocks publishing.
 ALTER TABLE webhook_events ADD COLUMN payload_digest bytea;
+
+CREATE OR REPLACE FUNCTION webhook_publish_json(
+    event_type text, payload jsonb, idempotency_key text DEFAULT NULL, content_type text DEFAULT 'application/json',
+    tenant text DEFAULT NULL, refs jsonb DEFAULT NULL, subscription uuid DEFAULT NULL)
+RETURNS uuid LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS $$
+DECLARE
+    json_text text;
+BEGIN
+    -- A string that holds a JSON object, array or quoted string is sent as that JSON, as publish() sends it.
+    IF jsonb_typeof(payload) = 'string' AND payload #>> '{}' ~ E'^[\\uFEFF \\t\\r\\n]*[[{"]' THEN
+        json_text := payload #>> '{}';
+        -- This block writes nothing, so its subtransaction gets no id. (IS JSON needs PostgreSQL 16.)
+        BEGIN
+            -- A byte order mark, NaN and too deep a nesting count as JSON here, so that they are refused below.
+            PERFORM regexp_replace(regexp_replace(json_text, E'^\\uFEFF', ''), 'NaN|Infinity', '0', 'g')::json;
+        EXCEPTION
+            WHEN statement_too_complex THEN
+                NULL;
+            WHEN data_exception THEN
+                json_text := NULL;
+        END;
+    END IF;
+    -- The text of a jsonb value is JSON. Only its depth or a charset could be refused.
+    RETURN (fencepost_take_in_event(
+        event_type, content_type, idempotency_key, tenant COLLATE "default", subscription,
+        convert_to(coalesce(json_text, payload::text), 'UTF8'), refs,
+        is_valid_json => json_text IS NULL AND content_type COLLATE "C" = 'application/json'
+            AND NOT payload @? 'strict $.**{64}')).event_id;
+END $$;

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from fencepost.events import is_json_text
 from fencepost.ndjson import (
     MAX_LINES_PER_BATCH,
     DuplicateJsonKeyError,
@@ -68,7 +69,9 @@ def test_payload_keeps_its_exact_bytes_from_the_line(
     before = "" if first else '"event_type":"a.b",'
     line = f'{a}{{{b}{before}"payload"{c}:{d}{value}{e}{after}}}{a}'
     (entry,) = parse_event_lines(line.encode())
-    assert entry.payload == value.encode()
+    is_double_encoded = value.startswith('"') and is_json_text(json.loads(value))
+    expected = json.loads(value) if is_double_encoded else value
+    assert entry.payload == expected.encode("utf-8", "backslashreplace")
 
 
 @pytest.mark.slow
