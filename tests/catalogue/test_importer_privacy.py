@@ -5,6 +5,7 @@ import pytest
 from fencepost.catalogue.importing import parse_event_types_file
 
 OPERATION = "webhooks: {a: {post: {MARK}}}"
+BODY = "webhooks: {a: {post: {requestBody: {content: {application/json: {schema: SCHEMA}}}}}}"
 PLACES = [
     OPERATION,
     "webhooks: {a: {MARK, post: {}}}",
@@ -49,6 +50,23 @@ def test_x_internal_on_an_operation_channel_or_tag_makes_the_type_internal(docum
 )
 def test_vendor_extensions_set_the_internal_and_feature_fields(mark, privacy):
     assert read(OPERATION, mark)[0] == privacy
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        BODY.replace("SCHEMA", "{type: object, MARK}"),
+        BODY.replace("SCHEMA", "{$ref: '#/x'}") + "\nx: {type: object, MARK}",
+        BODY.replace("SCHEMA", "{$ref: '#/x', MARK}") + "\nx: {type: object}",
+        BODY.replace("SCHEMA", "{$ref: '#/x', required: [id]}") + "\nx: {type: object, MARK}",
+        "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {payload: {type: object, MARK}}}}}",
+        "event_types: {a: {schema: {type: object, MARK}}}",
+    ],
+)
+def test_x_internal_on_the_root_of_a_schema_makes_the_type_internal(document):
+    privacy, warnings = read(document, "x-internal: true")
+    assert privacy == (True, None)
+    assert "a part" not in warnings
 
 
 def test_x_internal_on_a_schema_property_causes_a_warning():

@@ -39,7 +39,7 @@ class PrivacyMarks:
     def apply_to(self, contents: ImportFileContents) -> None:
         """Make the marked types private, unless the file sets their privacy."""
         for name, fields in contents.types.items():
-            marks = self._marks[name]
+            marks = self._marks[name] | set(_marks_of_root(fields.get("schema")))
             if marks and not fields.keys() & {"internal", "feature"}:
                 feature = _single_feature(marks)
                 fields.update(internal=feature is None, feature=feature)
@@ -74,6 +74,13 @@ def _marks_of(holder: object) -> Iterator[tuple[str, str]]:
             yield mark, flag if isinstance(flag, str) else ""
 
 
+def _marks_of_root(schema: object) -> Iterator[tuple[str, str]]:
+    """Yield the marks of a whole bundled schema, which may refer to one of its definitions."""
+    yield from _marks_of(schema)
+    if isinstance(schema, dict) and isinstance(definitions := schema.get("$defs"), dict):
+        yield from _marks_of(definitions.get(str(schema.get("$ref")).removeprefix("#/$defs/")))
+
+
 def _single_feature(marks: set[tuple[str, str]]) -> str | None:
     """Return the feature if all marks name the same valid one. A type cannot have several."""
     feature, *others = {feature for _, feature in marks}
@@ -81,7 +88,7 @@ def _single_feature(marks: set[tuple[str, str]]) -> str | None:
 
 
 def _find_mark(schema: object) -> str | None:
-    pending = [schema]
+    pending = list(schema.values()) if isinstance(schema, dict) else []
     while pending:
         part = pending.pop()
         for mark, _ in _marks_of(part):
