@@ -1019,7 +1019,7 @@ FAULTS: Final = [
     ),
     Fault(
         "jsonb may be nested without limit",
-        "migrations/sql/0124_publishing.sql",
+        "migrations/sql/0137_publishing.sql",
         " AND NOT payload @? 'strict $.**{64}'",
         "",
         ("tests/publishing/test_previous_release.py",),
