@@ -3,6 +3,7 @@
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
@@ -102,7 +103,11 @@ class Listener:
         with_refs = templates.needs_event_refs(self._header_templates)
         if self.sub:
             with_refs |= any_expression_reads_refs(self.sub.filter, self.sub.transform)
-        for event in poll.events:
+        # An event that waits for a worker's check is left for a later poll, with those after it.
+        for event in takewhile(lambda each: each.schema_check != "waiting", poll.events):
+            if event.schema_check == "failed":
+                polled_events.append(_LoadedEvent(event, "its payload breaks its schema", {}))
+                continue
             payload: bytes | str
             refs = {}
             try:

@@ -467,13 +467,15 @@ CREATE VIEW public_fencepost_tenant.webhook_retracted_events AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_retracted_events TO fencepost_tenant;
 
 
--- The events whose payload and references their tenant may not read: those, and the undelivered ones that a hold or a discard of unsent events covers.
+-- The events whose payload and references their tenant may not read: those, and the undelivered ones that are unproven, or that a hold or a discard of unsent events covers.
 CREATE VIEW webhook_withheld_events AS
  SELECT id AS event_id
    FROM webhook_published_events e
   WHERE
         CASE
-            WHEN (fencepost_is_held(event_type, ( SELECT webhook_held_types() AS webhook_held_types)) OR is_discarded) THEN (( SELECT true
+            WHEN (fencepost_is_held(event_type, ( SELECT webhook_held_types() AS webhook_held_types)) OR is_discarded OR ( SELECT true
+               FROM webhook_unproven_events u
+              WHERE (u.event_id = e.id))) THEN (( SELECT true
                FROM ( SELECT d_1.id,
                         d_1.tenant
                        FROM webhook_deliveries d_1
@@ -488,6 +490,43 @@ CREATE VIEW webhook_withheld_events AS
                FROM webhook_retracted_events r
               WHERE (r.event_id = e.id))
         END;
+
+
+-- The events of a type that refuses mismatches, which have failed a worker's check or still wait for it.
+CREATE VIEW webhook_unproven_events AS
+ SELECT e.id AS event_id,
+    (f.created_at IS NOT NULL) AS is_mismatch
+   FROM ((webhook_events e
+     CROSS JOIN LATERAL ( SELECT t_1.updated_at
+           FROM webhook_event_types t_1
+          WHERE ((t_1.name = (e.event_type COLLATE "C")) AND (t_1.validation = 'refuse'::text))
+         OFFSET 0) t)
+     LEFT JOIN LATERAL ( SELECT f_1.created_at
+           FROM webhook_schema_findings f_1
+          WHERE (f_1.event_id = e.id)
+         OFFSET 0) f ON (true))
+  WHERE
+        CASE
+            WHEN (e.sealed_by = 'relay'::text) THEN false
+            WHEN ((e.sealed_by = 'producer'::text) AND (((t.updated_at <= e.created_at) OR (t.updated_at > f.created_at)) IS NOT TRUE)) THEN false
+            ELSE ((f.created_at IS NOT NULL) OR ( SELECT true
+               FROM webhook_unchecked_events u
+              WHERE (u.event_id = e.id)) OR ( SELECT true
+               FROM webhook_outboxes o
+              WHERE (o.event_id = e.id)
+             LIMIT 1))
+        END;
+GRANT SELECT ON TABLE webhook_unproven_events TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_unproven_events AS
+ SELECT event_id,
+    is_mismatch
+   FROM webhook_unproven_events r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_published_events e
+          WHERE (e.id = r.event_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_unproven_events TO fencepost_tenant;
 
 
 -- Gives a rule the state of its discard.

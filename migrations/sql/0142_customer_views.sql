@@ -1,6 +1,9 @@
 CREATE VIEW webhook_retracted_events AS
 SELECT * FROM webhook_retracted_events r WHERE (SELECT true FROM webhook_published_events e WHERE e.id = r.event_id);
 
+CREATE VIEW webhook_unproven_events AS
+SELECT * FROM webhook_unproven_events r WHERE (SELECT true FROM webhook_published_events e WHERE e.id = r.event_id);
+
 -- Each view keeps its definition, and gains a condition or masks a column.
 -- No index can serve these conditions, so they leave the choice of a path as it was.
 DO $$

@@ -21,10 +21,24 @@ SELECT e.id AS event_id
           FROM (SELECT d.id, d.tenant, d.discarded_at, d.dead_reason FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
          WHERE d.tenant = e.tenant);
 
+-- The same events as in the worker's read_schemas_to_enforce, and those that still wait for the fan-out.
+CREATE VIEW webhook_unproven_events AS
+SELECT e.id AS event_id, f.created_at IS NOT NULL AS is_mismatch
+  FROM webhook_events e
+ CROSS JOIN LATERAL (SELECT t.updated_at FROM webhook_event_types t
+                      WHERE t.name = e.event_type COLLATE "C" AND t.validation = 'refuse' OFFSET 0) t
+  LEFT JOIN LATERAL (SELECT f.created_at FROM webhook_schema_findings f WHERE f.event_id = e.id OFFSET 0) f ON true
+ WHERE CASE WHEN e.sealed_by = 'relay' THEN false
+            WHEN e.sealed_by = 'producer' AND (t.updated_at <= e.created_at OR t.updated_at > f.created_at) IS NOT TRUE THEN false
+            ELSE f.created_at IS NOT NULL
+                 OR (SELECT true FROM webhook_unchecked_events u WHERE u.event_id = e.id)
+                 OR (SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) END;
+
 CREATE VIEW webhook_withheld_events AS
 SELECT e.id AS event_id
   FROM webhook_published_events e
  WHERE CASE WHEN fencepost_is_held(e.event_type, (SELECT webhook_held_types())) OR e.is_discarded
+                 OR (SELECT true FROM webhook_unproven_events u WHERE u.event_id = e.id)
             THEN (SELECT true
                     FROM (SELECT d.id, d.tenant FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
                    WHERE d.tenant = e.tenant

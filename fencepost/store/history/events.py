@@ -44,7 +44,7 @@ _REF_REINDEX_BATCH_SIZE: Final = 200
 
 
 class PayloadWithheldError(ForbiddenError):
-    """A tenant asked for a payload that is on hold, or was discarded before it was sent."""
+    """A tenant asked for a payload that a hold, a discard or a schema keeps from being sent."""
 
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
@@ -78,7 +78,8 @@ def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UU
         return bytes(row["clear"])
     if row["may_be_withheld"]:
         raise PayloadWithheldError(
-            "The payload is not shown, because the event is on hold or was discarded."
+            "The payload is not shown, because the event is on hold, was discarded,"
+            " or has not passed the sender's checks."
         )
     raise NotFoundError(f"The payload of event {event_id} was erased.")
 

@@ -11,7 +11,7 @@ Poll in a READ COMMITTED transaction; planner settings last until it ends.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Literal
 from uuid import UUID
 
 from psycopg import Connection
@@ -59,6 +59,7 @@ class CommittedEvent:
     traceparent: str | None
     tracestate: str | None
     is_for_one: bool
+    schema_check: Literal["waiting", "failed"] | None  # None if no schema stops the event
 
 
 @dataclass(frozen=True, slots=True)

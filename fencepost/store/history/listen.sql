@@ -30,7 +30,9 @@ AND e.created_at > to_timestamp(%(started_at)s) - interval '1 hour'
 
 -- name: read_new_events
 SELECT e.written_in, e.id, e.event_type, e.tenant, e.created_at, e.content_type, e.traceparent, e.tracestate,
-       e.only_subscription_id IS NOT NULL AS is_for_one
+       e.only_subscription_id IS NOT NULL AS is_for_one,
+       (SELECT CASE WHEN u.is_mismatch THEN 'failed' ELSE 'waiting' END
+          FROM webhook_unproven_events u WHERE u.event_id = e.id) AS schema_check
   FROM (SELECT e.*
           FROM unnest(%(ended)s::bigint[], %(read_to)s::uuid[]) AS t(xid, id)
          CROSS JOIN LATERAL (

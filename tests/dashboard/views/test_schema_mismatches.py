@@ -3,7 +3,7 @@
 import pytest
 
 from fencepost.worker.worker import Worker
-from support.dashboard import portal_client
+from support.dashboard import Api, portal_client
 from support.factories import describe
 from support.receiver import Receiver
 from support.waiting import eventually
@@ -34,3 +34,36 @@ def test_an_operator_reads_the_path_and_the_remedy_and_a_customer_neither(
     assert "does not match" in viewer.get("/dlq").text
     theirs = portal_client(app, records, "acme").get(f"/portal/deliveries/{id_}")
     assert (theirs.status_code, FINDING in theirs.text) == (200, False)
+    assert ('data-testid="withheld"' in theirs.text, "unquoted" in theirs.text) == (True, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bound_to", ["acme", None])
+def test_only_a_payload_that_has_passed_is_forwarded_and_shown(
+    app, records, settings, db_url, bound_to
+):
+    describe(records.conn, schema=SCHEMA, validation="refuse")
+    api = Api(app.test_client(), {"admin": records.token("operator", tenant=bound_to)})
+    portal = portal_client(app, records, "acme")
+    terms = {"tenant": "acme"}
+
+    def poll():
+        heard = api.post("/listen/poll", json=terms)
+        terms["cursor"] = heard["cursor"]
+        return [(each["outcome"], bool(each["body"])) for each in heard["data"]]
+
+    def shown():
+        return ["unquoted" in portal.get(f"/portal/events/{event}").text for event in events]
+
+    poll()
+    events = [
+        records.value("SELECT webhook_publish('invoice.paid', %s, tenant => 'acme')", payload)
+        for payload in (b'{"total":"unquoted"}', b'{"note":"unquoted"}')
+    ]
+    assert (poll(), shown()) == ([], [False, False])
+    waiting = "SELECT FROM webhook_outboxes UNION ALL SELECT FROM webhook_unchecked_events"
+    with WorkerThread(Worker(settings(db_url))):
+        eventually(lambda: not records.conn.execute(waiting).rowcount)
+    assert (poll(), shown()) == ([("not_tried", False), ("sent", True)], [False, True])
+    describe(records.conn, schema=SCHEMA, validation="note")
+    assert shown() == [True, True]
