@@ -467,7 +467,7 @@ CREATE VIEW public_fencepost_tenant.webhook_retracted_events AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_retracted_events TO fencepost_tenant;
 
 
--- The events whose payload and references their tenant may not read: those, and the undelivered ones that are unproven, or that a hold or a discard of unsent events covers.
+-- The events whose payload, references and idempotency key their tenant may not read: those, and the undelivered ones that are unproven, or that a hold or a discard of unsent events covers.
 CREATE VIEW webhook_withheld_events AS
  SELECT id AS event_id
    FROM webhook_published_events e

@@ -58,7 +58,12 @@ CREATE VIEW public_fencepost_tenant.webhook_events AS
     event_type,
     content_type,
     payload_bytes,
-    idempotency_key,
+        CASE
+            WHEN ((idempotency_key IS NOT NULL) AND (( SELECT true
+               FROM webhook_withheld_events w
+              WHERE (w.event_id = e.id)) IS NULL)) THEN idempotency_key
+            ELSE NULL::text
+        END AS idempotency_key,
     ''::text AS node,
     sealed_by,
     erased_at,

@@ -21,7 +21,7 @@ BEGIN
             -- The id is in most indexes of deliveries, so that counts still read no row.
             ('webhook_deliveries', '(id < (SELECT fencepost_uuid7_floor(webhook_tenant_since()))) IS NOT TRUE', NULL),
             ('webhook_subscriptions', format(is_not_older, 'removed_at'), NULL),
-            ('webhook_events', format(is_not_older, 'created_at'), NULL),
+            ('webhook_events', format(is_not_older, 'created_at'), 'idempotency_key'),
             ('webhook_published_events', format(is_not_older, 'created_at'), NULL),
             ('webhook_backfill_events', format(is_not_older, 'created_at'), NULL),
             ('webhook_replays', format(is_not_older, 'created_at'), NULL),
@@ -34,6 +34,7 @@ BEGIN
             ('webhook_references', is_not_withheld, NULL),
             ('webhook_hashed_references', is_not_withheld, NULL),
             ('webhook_reference_hashes', is_not_withheld, NULL),
+            ('webhook_tenant_idempotency_keys', is_not_withheld, NULL),
             -- These keep their rows, which an erasure must delete and the backlog must count.
             ('webhook_payloads', NULL, 'sealed'),
             ('webhook_outboxes', NULL, 'payload'),
@@ -41,7 +42,11 @@ BEGIN
           JOIN pg_class c ON c.oid = v.name::regclass
     LOOP
         definition := rtrim(pg_get_viewdef(changed.name::regclass), ';') || coalesce(' AND ' || changed.condition, '');
-        IF changed.masked IS NOT NULL THEN
+        IF changed.name = 'webhook_events' THEN
+            definition := regexp_replace(definition, '(e\.)?\midempotency_key\M',
+                                         format('CASE WHEN e.idempotency_key IS NOT NULL AND %s THEN e.idempotency_key END AS idempotency_key',
+                                                replace(is_not_withheld, 'r.event_id', 'e.id')));
+        ELSIF changed.masked IS NOT NULL THEN
             definition := regexp_replace(definition, format('(r\.)?\m%s\M', changed.masked),
                                          format('CASE WHEN %s THEN r.%2$s END AS %2$s', is_not_withheld, changed.masked));
         END IF;

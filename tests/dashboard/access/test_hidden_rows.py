@@ -21,7 +21,7 @@ BLANKED = {
         "detail",
     },
     "webhook_event_types": {"internal", "feature"},
-    "webhook_events": {"node"},
+    "webhook_events": {"idempotency_key", "node"},
     "webhook_incident_steps": {"actor"},
     "webhook_mail": {"last_error", "recipient"},
     "webhook_obstacles": {"message"},

@@ -1,6 +1,7 @@
 """A customer cannot read a payload that is on hold, or that was discarded before it was sent."""
 
 import json
+from itertools import count
 
 import pytest
 
@@ -21,6 +22,7 @@ class Shop:
 
     def __init__(self, app, records):
         self.app, self.records = app, records
+        self.numbers = count()
         self.sub = records.subscription(tenant="acme", event_types=["invoice.*"]).id
         self.operator = Api(app.test_client(), {"admin": records.token("admin")})
         self.customer = Api(app.test_client(), {"admin": records.token("customer", tenant="acme")})
@@ -30,6 +32,7 @@ class Shop:
         with conn.transaction():
             event = publish(
                 conn, "invoice.paid", {"a": word}, refs={"order": word},
+                idempotency_key=f"{word}-{next(self.numbers)}",
                 tenant="acme", producer=state.producer(),
             )  # fmt: skip
             fan_out(conn)
@@ -128,9 +131,10 @@ def seal_body(app, delivery):
 
 
 @STOPS
-def test_the_portal_says_why_and_no_search_finds_the_references(app, records, shop, stop):
+@pytest.mark.parametrize("text", [f"order:{SECRET}", f"{SECRET}-0"], ids=["reference", "key"])
+def test_the_portal_says_why_and_no_search_finds_the_event(app, records, shop, stop, text):
     event, delivery = shop.publish()
-    search = f"/deliveries?q=order:{SECRET}"
+    search = f"/deliveries?q={text}"
     assert shop.customer.get(search)["data"]
     stop(shop, delivery)
     assert not shop.customer.get(search)["data"]
@@ -140,6 +144,20 @@ def test_the_portal_says_why_and_no_search_finds_the_references(app, records, sh
         page = portal.get(path).text
         assert 'data-testid="withheld"' in page
         assert_nothing_internal(page, SECRET)
+
+
+def test_a_withheld_key_is_null_and_still_makes_a_repeat_harmless(app, records, shop):
+    bound = Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})
+    standing = shop.hold()
+    first, repeat = (
+        bound.call("POST", "/events/invoice.paid", json={}, headers={"Idempotency-Key": "k"}).json
+        for _ in range(2)
+    )
+    path = f"/events/{first['id']}"
+    assert (repeat["id"], shop.customer.get(path)["idempotency_key"]) == (first["id"], None)
+    assert shop.operator.get(path)["idempotency_key"] == "k"
+    shop.release(standing)
+    assert shop.customer.get(path)["idempotency_key"] == "k"
 
 
 def test_a_release_shows_the_payload_again(shop):
