@@ -39,6 +39,12 @@ def test_a_token_of_0_3_0_that_could_make_portal_links_gets_that_scope(restored,
     assert link.json["url"]
 
 
+def confirm_and_start(url, settings):
+    with psycopg.connect(url) as conn:
+        environment.accept_environment(conn, settings.environment, is_only=False)
+    return WorkerThread(Worker(settings))
+
+
 def test_replays_of_0_3_0_send_no_more_than_was_confirmed(restored, api, settings):
     """Those whose period has an end would select more today, and so are cancelled."""
     dump = Dump("0.3.0")
@@ -54,7 +60,7 @@ def test_replays_of_0_3_0_send_no_more_than_was_confirmed(restored, api, setting
     expected.update(
         pair for pair in dump.deliveries("dead") if events[pair[0]]["type"] == "orders.sent"
     )
-    with Tunnel() as tunnel, WorkerThread(Worker(settings(url, **dump.settings(tunnel)))):
+    with Tunnel() as tunnel, confirm_and_start(url, settings(url, **dump.settings(tunnel))):
         eventually(lambda: dump.arrived(tunnel) >= expected)
         eventually(
             lambda: run(url, "SELECT finished_at FROM webhook_replays WHERE id = %s", paused)[0]
@@ -68,7 +74,7 @@ def test_a_test_that_0_5_0_kept_retrying_gets_one_last_attempt(restored, setting
     waiting = "SELECT event_id::text FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
     (test,) = run(url, f"{waiting} AND event_type = 'fencepost.test'")
     migrate(url)
-    with Tunnel(503) as tunnel, WorkerThread(Worker(settings(url, **dump.settings(tunnel)))):
+    with Tunnel(503) as tunnel, confirm_and_start(url, settings(url, **dump.settings(tunnel))):
         eventually(lambda: test not in run(url, f"{waiting} OR worker_id IS NOT NULL"))
     assert [each.header("webhook-id") for each in tunnel.requests].count(test) == 1
 
