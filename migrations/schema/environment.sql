@@ -62,6 +62,20 @@ GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_tenant;
 GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_worker;
 
 
+-- When this database's oldest transaction began. Its callers need no pg_read_all_stats, which shows every statement of the server.
+CREATE FUNCTION webhook_oldest_transaction() RETURNS timestamp with time zone
+    LANGUAGE sql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+SELECT min(a.xact_start)
+  FROM pg_stat_activity a
+ WHERE a.datname = current_database() AND a.pid <> pg_backend_pid() AND a.backend_type = 'client backend'
+$$;
+REVOKE ALL ON FUNCTION webhook_oldest_transaction() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_oldest_transaction() TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_oldest_transaction() TO fencepost_worker;
+
+
 -- Differs in any copy of this database, and after a restart.
 CREATE FUNCTION fencepost_instance() RETURNS text
     LANGUAGE sql STABLE

@@ -178,14 +178,16 @@ def test_long_transaction_and_missing_stats_privilege_are_reported(
     assert "a transaction has been open" in found
     # Each login that migrated has granted this role, and each grant needs its own REVOKE.
     granted = "SELECT DISTINCT grantor::regrole FROM pg_auth_members WHERE roleid = %s::regrole"
-    revoke = sql.SQL("REVOKE {} FROM fencepost_worker, fencepost_dashboard GRANTED BY {}")
+    roles = "fencepost_owner, fencepost_worker, fencepost_dashboard"
+    revoke = sql.SQL(f"REVOKE {{}} FROM {roles} GRANTED BY {{}}")
     right = "pg_read_all_stats"
     for (grantor,) in owner.execute(granted, (right,)).fetchall():
         owner.execute(revoke.format(sql.Identifier(right), sql.Identifier(grantor)))
     assert findings(fencepost, allow_networks=None) == [], "only an administrator could help"
     assert f"without {right}" in fencepost.run_quietly("doctor", status=1).stdout
-    owner.execute(f"GRANT {right} TO fencepost_worker, fencepost_dashboard")
+    owner.execute(f"GRANT {right} TO fencepost_owner")
     assert right not in fencepost.run_quietly("doctor", status=1).stdout
+    owner.execute(f"GRANT {right} TO {roles}")
 
 
 @pytest.mark.usefixtures("healthy")

@@ -144,6 +144,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "worker": {
             "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
             "webhook_is_restored",
+            "webhook_oldest_transaction",
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
             "webhook_prune_tokens", "webhook_correct_future_times",
@@ -179,6 +180,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "webhook_tenant_since",
         "webhook_read_environment",
         "webhook_is_restored",
+        "webhook_oldest_transaction",
         "webhook_listen",
         "webhook_closed_periods",
         "webhook_has_older_publisher",

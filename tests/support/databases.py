@@ -50,6 +50,8 @@ class Databases:
         if self._conn.execute("SELECT FROM pg_roles WHERE rolname = 'fencepost_owner'").rowcount:
             # No migration replaces this comment with the name of its database.
             self._conn.execute("COMMENT ON ROLE fencepost_owner IS 'Shared by all tests'")
+            # Tests watch each other's sessions through connections that have these roles.
+            self._conn.execute("GRANT pg_read_all_stats TO fencepost_worker, fencepost_dashboard")
 
     def search_webhooks(self, name):
         """Let a database's sessions find a new installation's tables without their schema."""

@@ -64,7 +64,8 @@ def check_postgres_server(conn: Connection[Any], settings: Settings) -> Iterator
         )
     else:
         yield ok("clock", "this machine and the database agree")
-    age = checks.oldest_transaction_age(conn)
+    can_check = checks.can_check_transactions(conn)
+    age = checks.oldest_transaction_age(conn) if can_check else 0.0
     if age > _LONG_TRANSACTION_SECONDS:
         yield warning(
             "database",
@@ -73,7 +74,7 @@ def check_postgres_server(conn: Connection[Any], settings: Settings) -> Iterator
             "find it in pg_stat_activity by its xact_start, and end it",
         )
     reachable = f"PostgreSQL {server.version // 10000}.{server.version % 10000} is reachable"
-    if not checks.can_see_all_transactions(conn):
+    if can_check and not checks.can_see_all_transactions(conn):
         reachable += "; without pg_read_all_stats, other logins' long transactions are not checked"
     yield ok("database", reachable)
     if settings.is_embedded:

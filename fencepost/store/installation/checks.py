@@ -76,6 +76,11 @@ def is_any_worker_alive(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.is_any_worker_alive))
 
 
+def can_check_transactions(conn: Connection[Any]) -> bool:
+    """Return False if the schema is missing, too old or without its grants."""
+    return bool(fetch_value(conn, _SQL.can_check_transactions))
+
+
 def can_see_all_transactions(conn: Connection[Any]) -> bool:
     """Return whether this role can see when other roles' transactions began."""
     return bool(fetch_value(conn, _SQL.can_see_all_transactions))

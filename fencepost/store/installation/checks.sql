@@ -53,7 +53,11 @@ SELECT DISTINCT p.key_id
 SELECT EXISTS (SELECT FROM webhook_workers w WHERE {is_worker_alive});
 
 -- name: can_see_all_transactions
-SELECT pg_has_role('pg_read_all_stats', 'USAGE');
+SELECT pg_has_role('pg_read_all_stats', 'USAGE') OR pg_has_role(p.proowner, 'pg_read_all_stats', 'USAGE')
+  FROM pg_proc p WHERE p.oid = 'webhook_oldest_transaction'::regproc;
+
+-- name: can_check_transactions
+SELECT has_function_privilege(to_regproc('webhook_oldest_transaction')::oid, 'EXECUTE');
 
 -- name: oldest_transaction_age
 -- The age of the oldest transaction. Ignores autovacuum, which keeps no dead rows from being removed. Includes prepared
@@ -62,6 +66,8 @@ SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::flo
   FROM (SELECT a.xact_start AS begun_at
           FROM pg_stat_activity a
          WHERE a.datname = current_database() AND a.pid <> pg_backend_pid() AND a.backend_type = 'client backend'
+        UNION ALL
+        SELECT webhook_oldest_transaction()   -- what the owner role sees
         UNION ALL
         SELECT p.prepared FROM pg_prepared_xacts p WHERE p.database = current_database()) x;
 

@@ -91,12 +91,12 @@ def create_roles_and_schemas(
     without_roles.unmark(conn, schema)
     if mark := own_roles.plan_mark(conn, roles, schema):
         _execute_if_permitted(conn, mark)
-    # Grant pg_read_all_stats if the login may. Without it, our roles cannot see the age of other
-    # logins' transactions.
+    # pg_read_all_stats shows the age of other logins' transactions, but also every statement of the
+    # server. So only the owner role gets it, and the services ask a function for that age.
     admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
     if _query_returns_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
-        grant = "GRANT pg_read_all_stats TO {}, {}"
-        _execute_if_permitted(conn, _sql_with_identifiers(grant, roles.worker, roles.dashboard))
+        grant = _sql_with_identifiers("GRANT pg_read_all_stats TO {}", roles.owner)
+        _execute_if_permitted(conn, grant)
     return roles
 
 

@@ -10,7 +10,7 @@ from fencepost import publish
 from fencepost.errors import SettingsError
 from fencepost.producer import Producer
 from fencepost.store.connections import confine_to_tenant, connect
-from fencepost.store.installation import own_roles, rights
+from fencepost.store.installation import checks, own_roles, rights
 from fencepost.store.roles import USUAL_ROLES
 from support.host_app import Application, as_login, pay, run
 
@@ -149,6 +149,20 @@ def test_a_dropped_installations_logins_get_only_a_database_of_its_name(guest, o
     run(admin, "CREATE DATABASE staging")
     guest.command(staging, "migrate")
     run(as_login(staging, "tester"), PUBLISH)
+
+
+def test_services_see_the_age_of_transactions_but_no_statement(guest, own_server):
+    admin = own_server.superuser_url()
+    guest.command(admin, "migrate")
+    run(admin, "CREATE ROLE service LOGIN IN ROLE fencepost_worker, fencepost_dashboard")
+    service = as_login(admin, "service")
+    with psycopg.connect(admin) as application:
+        application.execute(PUBLISH)
+        assert "forged" not in str(run(service, "SELECT query FROM pg_stat_activity"))
+        for role in ("worker", "dashboard"):
+            with connect(service, role=role) as conn:
+                assert checks.can_see_all_transactions(conn)
+                assert checks.oldest_transaction_age(conn) > 0
 
 
 def test_first_migrations_at_once_take_different_roles(own_server):
