@@ -14,6 +14,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.history.deliveries import replay_delivery
+from support import factories
 from support.example_receivers import COMMANDS, ExampleReceiver
 from support.factories import subscribe
 from support.invariants import check
@@ -102,17 +103,19 @@ def wait_until_delivered(db: Connection[Any], count: int) -> None:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_each_event_is_processed_once_despite_crashes_and_replays(
     name: str, db: Connection[Any], own: Connection[Any], receivers_url: str,
-    start: Start, endpoint_keyring: Keyring, tmp_path: Path,
+    start: Start, endpoint_keyring: Keyring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
+    secret = factories.generate_secret()
+    monkeypatch.setattr(factories, "generate_secret", lambda: secret)
     with ExampleReceiver(name, receivers_url, tmp_path / "receiver.log") as receiver:
         own.execute(GATES)
-        # Two subscriptions to one URL: each event comes twice, at the same moment.
+        # Two subscriptions with one URL and one secret: each event comes twice, at the same moment.
         for _ in range(2):
-            _, secret = subscribe(
+            subscribe(
                 db, endpoint_keyring, receiver.url, max_attempts=1000,
                 backoff_base_seconds=0.2, backoff_cap_seconds=0.2,
             )  # fmt: skip
-            receiver.secrets.append(secret)
+        receiver.secrets.append(secret)
         receiver.start()
         # The worker dies before it records the response, so the request is sent again.
         publish(db, range(BATCH))
@@ -135,7 +138,7 @@ def test_each_event_is_processed_once_despite_crashes_and_replays(
         wait_until_delivered(db, 2 * events)
     assert payments(own) == published
     seen = own.execute(
-        "SELECT count(DISTINCT webhook_id), min(requests) >= 4 FROM webhook_inbox"
+        "SELECT count(*), min(requests) >= 4 FROM webhook_inbox WHERE NOT endpoint ^@ 'delivery:'"
     ).fetchone()
     assert seen == (events, True)
     check(db)
