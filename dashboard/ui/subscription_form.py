@@ -183,14 +183,20 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
         # Set False explicitly for the unchecked box, or the installation's default would apply.
         fields["standard_signature"] = False
     _check_retry_preset(fields)
-    if fields.get("retry_preset", "") is None:  # "no preset" means the attempts that the form shows
-        fields["max_attempts"] = field_text_to_api_value("max_attempts", submitted["max_attempts"])
-        if current and fields["max_attempts"]:  # the form has no field for the cap, so it stays
-            fields["backoff_cap_seconds"] = current.backoff_cap_seconds
+    if fields.get("retry_preset", "") is None:
+        fields |= _read_schedule_without_preset(submitted["max_attempts"], current)
     # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
     if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
         fields["tenant"] = tenant
     return fields | _read_oauth2_and_client_cert(submitted, initial)
+
+
+def _read_schedule_without_preset(attempts: str, current: Subscription | None) -> dict[str, Any]:
+    """Return the attempts that the form shows. It has no field for the cap, so that stays."""
+    fields = {"max_attempts": field_text_to_api_value("max_attempts", attempts)}
+    if current and fields["max_attempts"]:
+        fields["backoff_cap_seconds"] = current.backoff_cap_seconds
+    return fields
 
 
 def _check_retry_preset(fields: Mapping[str, Any]) -> None:
