@@ -159,7 +159,7 @@ def check_each_event_arrives(receiver, committed, accepted):
 
 
 def migrate_all_but_the_last_step(url):
-    """The last step needs the tenants' table, which an open transaction has read."""
+    """Only the last step needs the tokens' table, which an open transaction has read."""
 
     def give_up():
         with pytest.raises(SchemaError, match="A transaction is blocking"):
@@ -167,7 +167,7 @@ def migrate_all_but_the_last_step(url):
         return int(current_revision(conn)) == int(head_revision()) - 1
 
     with psycopg.connect(url, autocommit=True) as conn, psycopg.connect(url) as reader:
-        reader.execute("SELECT FROM webhook_tenants")
+        reader.execute("SELECT FROM webhook_api_tokens")
         eventually(give_up)
 
 
