@@ -41,7 +41,7 @@ _OF_ALL: Final = (
     "header_prefix", "event_type_header", "user_agent",
     "retry_preset", "off_when_gone", "http_method", "header_templates",
     *SIGNATURE_OPTION_NAMES,
-    "max_batch_bytes", "tenant_max_endpoints", "tenant_replays_per_hour",
+    "max_batch_bytes", "tenant_max_endpoints", "tenant_replays_per_hour", "oidc_role_claim",
 )  # fmt: skip
 
 REMEMBERED: Final = frozenset((*ENFORCED_IN_SQL, *_OF_WORKERS, *_OF_ALL))

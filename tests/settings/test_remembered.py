@@ -232,6 +232,11 @@ def test_a_dashboard_without_the_defaults_follows_another(add_by_api, monkeypatc
     assert (added["signature_scheme"], added["signature_prefix"]) == ("standard", None)
 
 
+def test_a_dashboard_without_the_role_claim_reads_the_chosen_one(add_by_api, settings, records):
+    add_by_api(oidc_role_claim="roles")("a")
+    assert settings(records.url).following(read_choices(records.conn)).oidc_role_claim == "roles"
+
+
 def test_a_dashboard_cannot_choose_for_workers(add_by_api, db_url, records):
     add_by_api(retention_days=1)("a")
     assert read_choices(records.conn) == {}
