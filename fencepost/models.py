@@ -11,7 +11,6 @@ from uuid import UUID
 from fencepost.deliveries.states import UNDER_LEASE, WAITING, Phase, State
 from fencepost.events import is_test_event
 from fencepost.subscriptions.options import SubscriptionOptions
-from fencepost.text import mask_redirect_in_message, mask_url
 
 MAX_STORED_RESPONSE_BYTES: Final = 4 * 1024  # bytes of a response body that are stored
 MAX_ROWS_COUNTED: Final = 10_000
@@ -327,12 +326,6 @@ class TrailRow:
     latency_ms: int | None
     error_message: str | None
     detail: Mapping[str, object] | None
-
-    def __post_init__(self) -> None:
-        """Mask the row's URLs again. The trail is immutable, and 0.8.0 masked less."""
-        object.__setattr__(self, "error_message", mask_redirect_in_message(self.error_message))
-        if self.detail and isinstance(url := self.detail.get("url"), str):
-            object.__setattr__(self, "detail", {**self.detail, "url": mask_url(url)})
 
     @property
     def did_receiver_close_early(self) -> bool:

@@ -42,7 +42,6 @@ _COMMON_PATH_SEGMENTS: Final = frozenset({
 
 Masked URLs are stored and compared, so a change of this list needs a migration.
 """
-_REDIRECT_MESSAGE_PATTERN: Final = re.compile(r"\A(3\d\d[A-Za-z ]*? to )(.*?)(?=, not followed|\Z)")
 
 
 def escape_to_one_line(text: str) -> str:
@@ -121,13 +120,6 @@ def mask_url(text: str) -> str:
 def is_secret_segment(segment: str) -> bool:
     """Return whether a segment of a URL's path counts as secret."""
     return segment not in _COMMON_PATH_SEGMENTS
-
-
-def mask_redirect_in_message(message: str | None) -> str | None:
-    """Mask the URL in a trail row's message. The trail is immutable, and 0.8.0 masked less."""
-    if message is None:
-        return None
-    return _REDIRECT_MESSAGE_PATTERN.sub(lambda match: match[1] + mask_url(match[2]), message)
 
 
 def check_single_line_text(value: object, *, field: str, max_length: int) -> str:

@@ -11,6 +11,9 @@ UPDATE webhook_subscriptions SET endpoint_masked = webhook_mask_path(endpoint_ma
 -- oauth2_sealed has the whole client. This copy waited for the last step, because a form of 0.8.0 would save its masks.
 UPDATE webhook_subscriptions SET oauth2 = webhook_mask_fields(oauth2) WHERE oauth2 IS NOT NULL;
 
+DROP FUNCTION webhook_mask_new_trails;
+DROP FUNCTION webhook_mask_trails;
+DROP FUNCTION webhook_mask_redirect;
 DROP FUNCTION webhook_mask_fields;
 DROP FUNCTION webhook_mask_path;
 

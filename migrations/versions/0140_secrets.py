@@ -1,6 +1,6 @@
 """Stored URLs show only common words of their paths, and the audit log no OAuth2 parameters.
 
-Locks: one batch of subscriptions or audit entries at a time.
+Locks: one batch of subscriptions, audit entries or trail rows at a time.
 """
 
 from typing import Any, LiteralString
@@ -32,13 +32,25 @@ _MASK_AUDIT_ENTRIES = """
     )
     SELECT id FROM batch ORDER BY id DESC LIMIT 1
 """
+_MASK_TRAILS = """
+    WITH batch AS (
+        SELECT delivery_id AS id FROM webhook_delivery_attempts
+         WHERE delivery_id > %s ORDER BY delivery_id LIMIT 5000
+    ),
+    masked AS MATERIALIZED (SELECT webhook_mask_trails(ARRAY(SELECT DISTINCT id FROM batch)))
+    SELECT id FROM batch, masked ORDER BY id DESC LIMIT 1
+"""
+_MASK_NEW_TRAILS = "SELECT webhook_mask_new_trails()"
 
 
 def upgrade() -> None:
-    """Programs of 0.8.0 keep running. The trail is immutable, and is masked when it is read."""
+    """Programs of 0.8.0 keep running. The last step masks what they write from here on."""
     conn = execute_sql("0140_secrets.sql")
     _run_in_batches(conn, _MASK_SUBSCRIPTIONS, UUID(int=0))
     _run_in_batches(conn, _MASK_AUDIT_ENTRIES, 0)
+    conn.execute(_MASK_NEW_TRAILS)  # notes where the new ones begin
+    _run_in_batches(conn, _MASK_TRAILS, UUID(int=0))
+    conn.execute(_MASK_NEW_TRAILS)
 
 
 def _run_in_batches(conn: Connection[Any], statement: LiteralString, after: object) -> None:

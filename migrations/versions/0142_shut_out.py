@@ -12,6 +12,7 @@ down_revision = "0141"
 
 def upgrade() -> None:
     """Rows and functions come first, because changing them blocks no publisher."""
+    execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0142_retry_statuses.sql")
     execute_sql("0142_functions.sql", "0142_fleet.sql", "0142_transactions.sql")
     execute_in_views("0142_views.sql")

@@ -50,8 +50,9 @@ def check_history_is_unchanged(before, after):
             elif old.get("max_attempts") == 5 and old["next_attempt_at"]:
                 assert new["max_attempts"] in {24, 1000}  # it gets three days
                 old["max_attempts"] = new["max_attempts"]
-            for name in {"url", "endpoint_masked"} & set(old.get("params") or ()):
-                old["params"][name] = mask_url(old["params"][name])  # the path counts as secret
+            fields = old.get("params") or old.get("detail") or {}
+            for name in {"url", "endpoint_masked"} & fields.keys():
+                fields[name] = mask_url(fields[name])  # the path counts as secret
             assert {column: new[column] for column in old} == old, table
 
 

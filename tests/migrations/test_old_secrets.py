@@ -20,6 +20,12 @@ TOKEN = "wqhzkrtbnvxplm"
 STORED = """
     SELECT s::text FROM webhook_subscriptions s
     UNION ALL SELECT a::text FROM webhook_operator_actions a
+    UNION ALL SELECT a::text FROM webhook_delivery_attempts a
+"""
+ADD_FAILURE = """
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, error_message, detail)
+    SELECT delivery_id, max(seq) + 1, 'FAILED', %s, jsonb_build_object('url', %s::text)
+      FROM webhook_delivery_attempts GROUP BY 1
 """
 
 
@@ -39,6 +45,9 @@ def test_paths_and_parameters_leave_the_database_even_if_saved_during_the_upgrad
             f"--oauth2-token-url=https://b.example/{TOKEN}/token", "--oauth2-client-id=shop",
             "--oauth2-client-secret-env=CLIENT_SECRET", f"--oauth2-parameter=key={TOKEN}",
         )  # fmt: skip
+        for location in (f"https://a.example/{TOKEN}/in", f"/{TOKEN}/", f"{TOKEN}/in"):
+            message = f"302 Found to {location}, not followed"
+            run(url, ADD_FAILURE, message, f"https://a.example/{TOKEN}")
         return run(url, "SELECT id FROM webhook_subscriptions WHERE name = %s", name)[0]
 
     ids = [add_and_edit("before")]
@@ -51,6 +60,13 @@ def test_paths_and_parameters_leave_the_database_even_if_saved_during_the_upgrad
     migrate(url)
 
     assert not re.search(f"{TOKEN}|/orders", str(run(url, STORED)))
+    redirects = "SELECT error_message FROM webhook_delivery_attempts WHERE error_message ^@ '302'"
+    assert set(run(url, redirects)) == {
+        f"302 Found to {location}, not followed"
+        for location in ("https://a.example/***/in", "/***/", "***/in")
+    }
+    with pytest.raises(psycopg.errors.InsufficientPrivilege, match="append-only"):
+        run(url, "UPDATE webhook_delivery_attempts SET latency_ms = 1")
     keyring = settings(url, **chosen).endpoint_keyring()
     with psycopg.connect(url) as conn:
         for id_ in ids:

@@ -1,5 +1,6 @@
 """A stored fleet of 0.8.0 becomes three installations, which send what waited."""
 
+import re
 from contextlib import ExitStack
 from functools import partial
 
@@ -8,6 +9,7 @@ import pytest
 
 from fencepost.store.installation import split
 from fencepost.store.schema import MIGRATION_LOCK_KEY
+from fencepost.text import mask_url
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dumps import FLEET, NODES, Tunnel, restore_fleet
@@ -90,13 +92,17 @@ def check_sends_what_waited(fleet, settings):
     assert fleet.sql("a", "SELECT subname FROM pg_subscription") == []
 
 
+def mask_url_of(row):
+    return re.sub(r'(?<="url": ")[^"]+', lambda match: mask_url(match[0]), row)
+
+
 def test_each_node_keeps_its_rows_and_serves_only_its_own_tenants(fleet, settings, make_app):
-    history = fleet.rows(HISTORY)
+    history = {key: sorted(map(mask_url_of, rows)) for key, rows in fleet.rows(HISTORY).items()}
     fleet.sql("a", "INSERT INTO webhook_answers VALUES ('', 'key', 'a secret', now())")
 
     printed = [fleet.split(name).stdout for name in OWNER_LAST]
 
-    assert fleet.rows(HISTORY) == history
+    assert {key: sorted(rows) for key, rows in fleet.rows(HISTORY).items()} == history
     assert set(fleet.sql("a", "SELECT answer FROM webhook_answers WHERE tenant = ''")) == {None}
     for text in printed:
         assert "dbname=a:\n  acme\nThese" in text

@@ -17,8 +17,7 @@ from fencepost.health.story import TrailFailure
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.text import mask_redirect_in_message
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value
 
 INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.init)
 _SQL = load_named_statements(
@@ -123,12 +122,9 @@ def read_next_request(conn: Connection[Any], incident: Incident) -> tuple[bool, 
 
 def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> TrailFailure | None:
     """Return a FAILED row of the trail, or None if retention has deleted it."""
-    params = {"delivery_id": delivery_id, "seq": seq}
-    row = fetch_one(conn, as_dict, _SQL.read_failed_attempt, params)
-    if row is None:
-        return None
-    row["message"] = mask_redirect_in_message(row["message"])
-    return TrailFailure(**row)
+    return fetch_one(
+        conn, TrailFailure, _SQL.read_failed_attempt, {"delivery_id": delivery_id, "seq": seq}
+    )
 
 
 def list_related_bulk_replay_ids(conn: Connection[Any], incident: Incident) -> list[UUID]:

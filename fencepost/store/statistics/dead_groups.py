@@ -17,7 +17,6 @@ from fencepost.store.history.deliveries import count_deliveries_up_to_cap, filte
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_value, read_database_time
 from fencepost.store.statistics.figures import read_rollup_ids_for_scope
-from fencepost.text import mask_redirect_in_message
 
 _SQL = load_named_statements("statistics/dead_groups.sql")
 
@@ -107,8 +106,6 @@ def read_dead_letter_groups(
         row.pop("id"): row
         for row in fetch_all(conn, as_dict, _SQL.read_dlq_group_samples, {"ids": ids})
     }
-    for sample in samples.values():
-        sample["said"] = mask_redirect_in_message(sample["said"])
     groups = [
         DeadGroup(**row, **samples[row["sample_id"]])
         for row in rows[:maximum]

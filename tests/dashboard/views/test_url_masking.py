@@ -9,7 +9,6 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.revealing import endpoint_urls_if_admin
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.health.incidents import read_failed_attempt
 from support.dashboard import portal_client
 from support.records import Records
 
@@ -88,35 +87,3 @@ def test_a_token_that_cannot_reveal_secrets_sees_no_whole_url(app, records):
         with app.test_request_context(f"/api/v1/{scope}", headers=bearer):
             app.preprocess_request()
             assert endpoint_urls_if_admin([sub.id]) == urls
-
-
-def test_a_trail_that_was_written_with_less_masking_shows_no_path(app, records, viewer):
-    url = "https://hooks.example.test/wqhzkrtbnvxplm"
-    sub = records.subscription(url=url, tenant="acme")
-    (failed,) = records.deliveries(sub.id)
-    records.send(failed, 301)
-    with records.conn.transaction():
-        records.conn.execute(
-            "ALTER TABLE webhook_delivery_attempts DISABLE TRIGGER webhook_trail_append_only"
-        )
-        for state, change, value in (
-            ("ATTEMPTED", "detail = detail || jsonb_build_object('url', %s::text)", url),
-            ("FAILED", "error_message = %s", f"302 Found to {url}/, not followed"),
-        ):
-            query = f"UPDATE webhook_delivery_attempts SET {change} WHERE state = '{state}'"
-            records.conn.execute(query, (value,))
-    delivery = f"/deliveries/{failed}"
-    bearer = {"Authorization": f"Bearer {records.token('viewer')}"}
-    answers = [viewer.get(path) for path in (
-        delivery, f"{delivery}?tab=attempts", f"{delivery}/attempts/1", f"{delivery}/trail.csv",
-        "/deliveries", "/dlq", f"/subscriptions/{sub.id}",
-    )]  # fmt: skip
-    answers.append(viewer.get(f"/api/v1{delivery}/timeline", headers=bearer))
-    answers.append(viewer.get(f"/api/v1{delivery}/attempts/1", headers=bearer))
-    answers.append(portal_client(app, records).get(f"/portal{delivery}", follow_redirects=True))
-    assert {each.status_code for each in answers} == {200}
-    shown = "".join(each.text for each in answers)
-    assert "wqhzkrtbnvxplm" not in shown
-    assert "to https://hooks.example.test/***/, not followed" in shown
-    seq = records.value("SELECT seq FROM webhook_delivery_attempts WHERE state = 'FAILED'")
-    assert read_failed_attempt(records.conn, failed, seq).message.endswith("/***/, not followed")
