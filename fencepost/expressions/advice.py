@@ -180,6 +180,15 @@ def numeric_text_error(node: Node) -> ExpressionError:
     )
 
 
+def text_order_error(node: Node) -> ExpressionError:
+    """Return the error for ordering two numbers that are written as strings."""
+    return ExpressionError(
+        f"{node.source_excerpt} orders two numbers in quotes as texts;"
+        " convert the texts with double()",
+        node.at,
+    )
+
+
 def operand_value_error(node: Node) -> ExpressionError:
     """Return the error for operands that have the right types but invalid values."""
     if node.kind == "call":

@@ -19,6 +19,7 @@ from fencepost.expressions.signatures import CelTypeSet, function_result_types
 from fencepost.expressions.values import (
     CEL_NATIVE_INT_RANGE,
     are_cel_values_equal,
+    are_misordered_as_text,
     cel_type_name,
     cel_value_to_json_bytes,
     compares_number_with_numeric_text,
@@ -156,6 +157,7 @@ def _three_way_compare(one: object, other: object) -> float:
             "<", (CelTypeSet({cel_type_name(one)}), CelTypeSet({cel_type_name(other)}))
         )
     )
+    _fail_expression_unless(not are_misordered_as_text(one, other))
     left = unwrap_large_ints(one)
     right = unwrap_large_ints(other)
     if left == right:

@@ -15,9 +15,16 @@ from fencepost.expressions.signatures import (
     CelTypeSet,
     function_result_types,
 )
-from fencepost.expressions.syntax import ExpressionError, Node, build_syntax_tree, strip_parentheses
+from fencepost.expressions.syntax import (
+    ORDERING_OPERATORS,
+    ExpressionError,
+    Node,
+    build_syntax_tree,
+    strip_parentheses,
+)
 from fencepost.expressions.values import (
     SEARCHED_OPERANDS,
+    are_misordered_as_text,
     cel_type_name,
     compares_number_with_numeric_text,
 )
@@ -128,6 +135,8 @@ def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:  # no
     is_comparison = node.name in SEARCHED_OPERANDS and len(values) == 2  # noqa: PLR2004
     if is_comparison and compares_number_with_numeric_text(node.name, *values):
         return advice.numeric_text_error(node)
+    if node.name in ORDERING_OPERATORS and are_misordered_as_text(*values):
+        return advice.text_order_error(node)
     if node.name in SIGNATURES_BY_FUNCTION and not function_result_types(node.name, types):
         return advice.operand_type_error(node, types)
     if node.name == "[]":

@@ -1,6 +1,7 @@
 """Rewrites the constructs that the CEL library evaluates wrongly or not at all."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from fencepost.expressions.signatures import (
@@ -44,10 +45,12 @@ def with_cel_bug_workarounds(node: Node, *, has_large: bool = False) -> str:
         }
     texts = list(parts.values())
     if _may_miss_for_numeric_text(node):
-        return _rewrite_for_numeric_text(node, texts, has_large=has_large)
+        return _with_operands(node, texts, partial(_compare_with_check, node, has_large=has_large))
     workaround = _rewrite_for_cel_bugs(node, texts)
     if not workaround and has_large:
         workaround = _rewrite_for_large_ints(node, texts)
+    if not workaround and _may_order_numeric_texts(node):
+        workaround = _with_operands(node, texts, partial(_order_with_check, node.name))
     return workaround or text_with_children_rewritten(node, lambda part: parts[part.start])
 
 
@@ -139,10 +142,8 @@ def _types_compared(node: Node, is_searched: bool) -> CelTypeSet:  # noqa: FBT00
     return ALL_CEL_TYPES
 
 
-def _rewrite_for_numeric_text(node: Node, texts: list[str], *, has_large: bool) -> str:
+def _compare_with_check(node: Node, left: str, right: str, *, has_large: bool) -> str:
     """Make a comparison fail, as ``>`` does, if it is false and has a number and a numeric text."""
-    are_cheap = all(map(_is_cheap, node.parts))
-    left, right = texts if are_cheap else ("_v[0]", "_v[1]")
     positive = node._replace(name="==") if node.name == "!=" else node
     if node.name == "contains":
         found = f"({left}).contains({right})"
@@ -155,8 +156,24 @@ def _rewrite_for_numeric_text(node: Node, texts: list[str], *, has_large: bool) 
     missed = f"!_are_comparable('{node.name}', {left}, {right})"
     if positive.name == "==":  # spares most comparisons the call to Python
         missed = f"type({left}) != type({right}) && {missed}"
-    text = f"{'!' if node.name == '!=' else ''}({found} || {missed})"
-    return f"({text})" if are_cheap else f"[[{', '.join(texts)}]].map(_v, {text})[0]"
+    return f"{'!' if node.name == '!=' else ''}({found} || {missed})"
+
+
+def _may_order_numeric_texts(node: Node) -> bool:
+    is_ordering = node.kind == "operator" and node.name in ORDERING_OPERATORS
+    return is_ordering and all("string" in _types_compared(part, False) for part in node.parts)
+
+
+def _order_with_check(operator: str, left: str, right: str) -> str:
+    checked = f"_compare({left}, {right}) {operator} 0.0"
+    return f"type({left}) == string ? {checked} : {left} {operator} {right}"
+
+
+def _with_operands(node: Node, texts: list[str], write: Callable[[str, str], str]) -> str:
+    """Return a text that repeats two operands, but evaluates a costly one only once."""
+    if all(map(_is_cheap, node.parts)):
+        return f"({write(*texts)})"
+    return f"[[{', '.join(texts)}]].map(_v, {write('_v[0]', '_v[1]')})[0]"
 
 
 def _is_uint(node: Node) -> bool:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from decimal import Decimal, InvalidOperation
 from typing import Any, Final
 
 import msgspec
@@ -129,6 +130,16 @@ def compares_number_with_numeric_text(name: str, left: Any, right: Any) -> bool:
         any(map(_is_number, numbers)) and any(map(is_numeric_text, texts))
         for numbers, texts in ((ones, others), (others, ones))
     )
+
+
+def are_misordered_as_text(one: Any, other: Any) -> bool:  # noqa: ANN401
+    """Return whether two numeric texts have another order than their numbers, as 100 and 20 do."""
+    if not (is_numeric_text(one) and is_numeric_text(other)):
+        return False
+    with suppress(InvalidOperation):  # an exponent beyond any number
+        first, second = Decimal(one), Decimal(other)
+        return (one < other, one > other) != (first < second, first > second)
+    return False
 
 
 def _is_number(value: object) -> bool:

@@ -226,6 +226,8 @@ def test_comparing_a_number_with_a_numeric_text_fails_with_advice(on_decimals, t
     "text",
     [
         "double(payload.amount) == 0",
+        "double(payload.ids[0]) < double('10') && payload.ids[0] < payload.ids[1]",
+        "payload.word > payload.amount && payload.total <= payload.mixed[1]",
         "string(payload.total) in payload.ids",
         "payload.amount == '0.00' && payload.amount != '1' && payload.total != 8",
         "payload.word != 7 && payload.ids != 7 && payload.amount != null",
@@ -239,3 +241,10 @@ def test_comparing_a_number_with_a_numeric_text_fails_with_advice(on_decimals, t
 )
 def test_other_comparisons_of_numbers_and_text_hold(on_decimals, text):
     assert on_decimals(text) == FilterMatched()
+
+
+@pytest.mark.parametrize("text", ["payload.ids[0] < '10'", "payload.amount <= '0'"])
+def test_ordering_numeric_texts_fails_where_their_numbers_have_another_order(on_decimals, text):
+    result = on_decimals(text)
+    assert isinstance(result, EvaluationFailed)
+    assert "convert the texts with double()" in str(result)
