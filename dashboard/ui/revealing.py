@@ -20,13 +20,15 @@ from fencepost.dashboard.ui.exchange import (
     response_decoding_hints,
 )
 from fencepost.deliveries import customer_wording
+from fencepost.deliveries.masking import CredentialMask, credentials_in_request
 from fencepost.deliveries.reasons import Whose
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
-from fencepost.models import Delivery, ErrorClass, Event
+from fencepost.models import AttemptResult, Delivery, ErrorClass, Event
 from fencepost.shapes import Key
 from fencepost.store.configuration.secrets import unseal_urls
+from fencepost.store.history.deliveries import get_delivery
 from fencepost.store.history.events import PayloadWithheldError
 from fencepost.store.history.timelines import (
     StoredResponse,
@@ -174,7 +176,19 @@ def read_response_if_permitted(
     )
     if address and reason_ip_blocked(address, allow_networks=state.settings.tenant_allow_networks):
         return None, "The answer is not shown, because it did not come from a public address."
-    return response, None
+    return response and _mask_current_url(response, delivery_id), None
+
+
+def _mask_current_url(response: StoredResponse, delivery_id: UUID) -> StoredResponse:
+    """Mask the endpoint's path. Workers before 0.9.0 masked less, and ``migrate`` has no keys."""
+    conn = current_request_connection()
+    subscription_id = get_delivery(conn, delivery_id).subscription_id
+    urls = unseal_urls(conn, process_services().endpoint_keyring, [subscription_id])
+    mask = CredentialMask(credentials_in_request(urls.get(subscription_id, "")))
+    reply = AttemptResult(response.status, headers=response.headers, body=response.body)
+    masked = mask.mask_response(reply)
+    is_truncated = response.is_truncated or masked.body_truncated
+    return StoredResponse(response.status, masked.headers, masked.body, is_truncated)
 
 
 def read_response_excerpt(delivery_id: UUID, attempt: int) -> str | None:

@@ -1,5 +1,6 @@
 """An endpoint's URL can contain a token, so it is masked for every role but admin."""
 
+import base64
 from collections.abc import Callable
 from typing import Any
 
@@ -87,3 +88,14 @@ def test_a_token_that_cannot_reveal_secrets_sees_no_whole_url(app, records):
         with app.test_request_context(f"/api/v1/{scope}", headers=bearer):
             app.preprocess_request()
             assert endpoint_urls_if_admin([sub.id]) == urls
+
+
+def test_a_response_that_was_stored_with_less_masking_shows_no_path(app, records):
+    sub = records.subscription(url="https://hooks.example.test/wqhzkrtbnvxplm")
+    (failed,) = records.deliveries(sub.id)
+    records.send(failed, 404)
+    records.answer(failed, 1, b"Cannot POST /wqhzkrtbnvxplm", location="/wqhzkrtbnvxplm/")
+    bearer = {"Authorization": f"Bearer {records.token('operator')}"}
+    shown = app.test_client().get(f"/api/v1/deliveries/{failed}/attempts/1", headers=bearer)
+    assert base64.b64decode(shown.json["response"]["body_base64"]) == b"Cannot POST /***"
+    assert "wqhzkrtbnvxplm" not in shown.text
