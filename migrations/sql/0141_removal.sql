@@ -10,6 +10,15 @@ SELECT coalesce((SELECT jsonb_object_agg(p.key, '(erased)') FROM jsonb_each(para
                     AND p.key <> ALL ('{event_id,event_ids,from_state,guest,role,scopes,tenant}')), '{}')
 $$;
 
+CREATE OR REPLACE FUNCTION webhook_list_bulk_actions_about(whose text) RETURNS SETOF uuid
+    LANGUAGE sql STABLE
+    AS $$
+SELECT b.id
+  FROM (SELECT id, tenant, filter FROM webhook_replays UNION ALL SELECT id, tenant, filter FROM webhook_discards) b
+ WHERE b.tenant = whose OR b.filter -> 'tenant' ? whose
+    OR b.filter -> 'sub' ?| ARRAY(SELECT s.id::text FROM webhook_subscriptions s WHERE s.tenant = whose)
+$$;
+
 CREATE OR REPLACE FUNCTION webhook_erase_from_audit_log(whose text, until timestamptz, after_id bigint, most integer) RETURNS bigint
     LANGUAGE plpgsql
     AS $$
@@ -26,8 +35,7 @@ BEGIN
         SELECT o.id
           FROM (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = whose
                 UNION ALL SELECT k.id FROM webhook_tenant_tokens k WHERE k.tenant = whose
-                UNION ALL SELECT r.id FROM webhook_replays r WHERE r.tenant = whose
-                UNION ALL SELECT r.id FROM webhook_discards r WHERE r.tenant = whose) owned
+                UNION ALL SELECT webhook_list_bulk_actions_about(whose)) owned
          CROSS JOIN LATERAL (SELECT o.id FROM webhook_operator_actions o
                               WHERE o.target = owned.id::text AND o.id > after_id ORDER BY o.id LIMIT most) o
         ORDER BY 1 LIMIT most);
@@ -49,6 +57,7 @@ DECLARE
     suffix CONSTANT text := format(' (%s)', whose);
     mention CONSTANT text := regexp_replace(suffix, '\W', '\\\&', 'g') || '(/| is paused| and [0-9]+ more are paused)';
     endpoints CONSTANT uuid[] := ARRAY(SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = whose AND s.removed_at < until);
+    bulk_actions CONSTANT uuid[] := ARRAY(SELECT webhook_list_bulk_actions_about(whose));
 BEGIN
     UPDATE webhook_subscriptions s
        SET name = '(erased)', paused_reason = CASE WHEN s.paused_reason IS NOT NULL THEN '(erased)' END
@@ -58,11 +67,11 @@ BEGIN
     UPDATE webhook_replays r
        SET created_by = fencepost_erased_actor(r.created_by), started_by = fencepost_erased_actor(r.started_by),
            reason = CASE WHEN r.reason IS NOT NULL THEN '(erased)' END, filter = jsonb_set(r.filter, '{q}', '["(erased)"]', false)
-     WHERE r.tenant = whose AND r.created_at < until;
+     WHERE r.id = ANY (bulk_actions) AND r.created_at < until;
     UPDATE webhook_discards r
        SET created_by = fencepost_erased_actor(r.created_by), started_by = fencepost_erased_actor(r.started_by),
            reason = CASE WHEN r.reason IS NOT NULL THEN '(erased)' END, filter = jsonb_set(r.filter, '{q}', '["(erased)"]', false)
-     WHERE r.tenant = whose AND r.created_at < until;
+     WHERE r.id = ANY (bulk_actions) AND r.created_at < until;
     UPDATE webhook_incident_steps s SET actor = fencepost_erased_actor(s.actor)
      WHERE s.incident_id = ANY (ARRAY(SELECT i.id FROM webhook_incidents i WHERE i.tenant = whose))
        AND s.actor IS NOT NULL AND s.at < until;

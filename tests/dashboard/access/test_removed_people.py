@@ -76,6 +76,9 @@ def leave_traces(app, api, records):
     track(conn)
     steps = "SELECT actor FROM webhook_incident_steps WHERE incident_id = %s AND is_by_customer"
     assert STEM in records.value(steps, incident)
+    for scope in ({"tenant": "acme"}, {"sub": str(sub)}):
+        for kind in ("replays", "discards"):
+            api.post(f"/{kind}", json={"filter": {"state": "dlq"} | scope} | why, status=201)
     own.post(f"/deliveries/{discarded}/discard", json=why, status=409)
     own.post("/tenants/acme/pause", json=why, status=403)
 
