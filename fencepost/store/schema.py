@@ -185,10 +185,16 @@ def _prepare_roles(
 ) -> Roles | None:
     before = read_roles(conn, schema)
     roles = rights.create_roles_and_schemas(conn, schema, may_lack_roles=may_lack_roles)
-    if roles and roles not in {before, USUAL_ROLES}:
+    if roles and (others := own_roles.list_other_users(conn, roles, schema)):
+        say(
+            f"Note: this installation shares its roles with {others[0]}, so a grant for one opens"
+            " both. `fencepost doctor` prints the statements that separate them."
+        )
+    elif roles and roles not in {before, USUAL_ROLES}:
         say(
             f"Note: this installation has its own roles, {roles.of('*')}, to keep it apart from the"
-            f" server's others. Its application needs: GRANT {roles.producer} TO its_login"
+            f" server's others. Its services need the roles {roles.worker} and {roles.dashboard}."
+            f" Its application needs: GRANT {roles.producer} TO its_login"
         )
     return roles
 
@@ -380,11 +386,10 @@ def _restore_owners_and_grants(
             grants_restored = grants.restore_grants(conn, schema_objects)
             without_roles.hide_tables(conn, schema, schema_objects)
     if owners_restored or grants_restored:
-        advice = (
-            f" Each login that publishes needs: GRANT {roles.producer} TO login" if roles else ""
-        )
         restored = f"Restored {owners_restored:,} owners and {grants_restored:,} grants."
-        say(restored + advice)
+        if roles and not own_roles.list_other_users(conn, roles, schema):
+            restored += f" Each login that publishes needs: GRANT {roles.producer} TO login"
+        say(restored)
 
 
 def _write_revision_to_pg_catalog(conn: Connection[Any], patience: timedelta) -> None:

@@ -90,7 +90,9 @@ def test_the_doctor_fails_for_a_copy_until_its_statements_have_run(guest, own_se
     run(production, "CREATE ROLE staging_shop LOGIN; GRANT fencepost_producer TO staging_shop")
     run(admin, "GRANT ALL ON invoices TO staging_shop")
 
-    guest.command(staging, "migrate")
+    printed = guest.command(staging, "migrate").output
+    assert "shares its roles with the database production" in printed
+    assert "GRANT" not in printed
     run(as_login(staging, "shop"), PUBLISH.replace("forged", "nothing is revoked"))
     assert "the database staging" in guest.findings(production, "roles")[0]["message"]
     (finding,) = guest.findings(staging, "roles")
