@@ -102,9 +102,7 @@ FLAKY_ENDPOINT: Final = DemoEndpoint("acme", "orders", flaky=0.15)
 DOWN_ENDPOINT: Final = DemoEndpoint(
     "globex",
     "erp",
-    outage=Outage(
-        SimulatedResponse(503, b"the ERP connector is not running\n"), timedelta(minutes=26)
-    ),
+    outage=Outage(SimulatedResponse(503, b"the connector is not running\n"), timedelta(minutes=26)),
 )
 # Generated history has no probes, so it holds only the time before this endpoint counts as down.
 BRIEF_OUTAGE: Final = Outage(SimulatedResponse(502, b"a deploy is under way\n"), DOWN_AFTER)
