@@ -43,7 +43,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a shared commit accepts a revoked token",
-        "migrations/sql/0142_functions.sql",
+        "migrations/sql/0143_functions.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
         ("tests/dashboard/api/test_fast_path.py",),
@@ -51,7 +51,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0142_functions.sql",
+            "migrations/sql/0143_functions.sql",
             condition,
             "true",
             ("tests/worker/sending/fanout/test_direct_leases.py",),
@@ -65,7 +65,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
-        "migrations/sql/0142_functions.sql",
+        "migrations/sql/0143_functions.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
         ("tests/worker/sending/fanout/test_between_read_and_write.py",),
@@ -641,7 +641,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out leases a discarded event",
-        "migrations/sql/0142_functions.sql",
+        "migrations/sql/0143_functions.sql",
         "slots := 0;",
         "NULL;",
         ("tests/worker/outages/test_unsent_discards.py",),
