@@ -26,6 +26,7 @@ from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
 from fencepost.store.installation.choices import report_of_worker
 from fencepost.store.schema import check_schema_compatible
+from fencepost.store.sending.settlements import release_unused_leases
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import SystemdNotifier
 from fencepost.worker import metrics, schedule
@@ -536,12 +537,16 @@ class Worker:
             log.error("worker.left_work worker=%s", self.worker_id)
             return 1
         try:
-            with self._upkeep_db.borrow() as conn:
-                record_heartbeat(conn, self._build_heartbeat_report())
+            self._record_stop()
         except DatabaseUnavailableError:  # harmless: every outcome is already written
             log.warning("database.away loop=stop")
         log.info("worker.stopped worker=%s", self.worker_id)
         return 0
+
+    def _record_stop(self) -> None:
+        with self._upkeep_db.borrow() as conn:
+            release_unused_leases(conn, worker_id=self.worker_id)
+            record_heartbeat(conn, self._build_heartbeat_report())
 
     def _make_step_thread(self, name: str, step: StepFunction) -> StepLoopThread:
         # Cap the pause after a step fails: after a database outage, outcomes and heartbeats must be

@@ -12,7 +12,6 @@ from fencepost.settings import Settings
 from fencepost.store.installation import environment
 from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING
 from fencepost.store.sending.leases import read_endpoints_by_subscription, read_sealed_payloads
-from fencepost.store.sending.workers import record_heartbeat
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction, StepLoopThread
 from fencepost.worker.transport.call import ResultCallback
 from fencepost.worker.worker import Worker
@@ -156,8 +155,7 @@ class SteppedWorker(Worker):
     def say_goodbye(self) -> None:
         """Record a last heartbeat, with the state ``stopped``."""
         self._state = "stopped"
-        with self.link.borrow() as conn:
-            record_heartbeat(conn, self._build_heartbeat_report())
+        self._record_stop()
 
     def _make_step_thread(self, name: str, step: StepFunction) -> StepLoopThread:
         self.steps[name] = step

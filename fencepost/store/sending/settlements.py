@@ -132,6 +132,20 @@ def record_lease_outcomes(
     return results
 
 
+def release_unused_leases(conn: Connection[Any], *, worker_id: str) -> None:
+    """Release what the database says that a stopping worker has leased, but not attempted.
+
+    The worker does not know of these leases if the reply to their claim was lost.
+    """
+    rows = conn.execute(_SQL.list_unused_leases, {"worker_id": worker_id})
+    releases = [
+        LeaseOutcome(Lease(*row), State.LEASED, Cause.RELEASE, timedelta(), reason="draining")
+        for row in rows
+    ]
+    if releases:
+        record_lease_outcomes(conn, releases, worker_id=worker_id)
+
+
 def _is_success_without_details(outcome: LeaseOutcome) -> bool:
     return (
         outcome.state,

@@ -173,6 +173,12 @@ SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked),
        (i.id, i.token) IN (SELECT * FROM fenced), false, NULL
   FROM missed i;
 
+-- name: list_unused_leases
+-- The order keeps the plan on the index of leased deliveries.
+SELECT d.id, d.worker_id, d.fencing_token FROM webhook_deliveries d
+ WHERE d.worker_id = %(worker_id)s AND d.current_state = 'LEASED'
+ ORDER BY d.subscription_id, d.id;
+
 -- name: pause_gone_subscriptions
 -- Pauses the subscriptions that record_lease_outcomes found locked, and returns those that are still locked.
 WITH

@@ -210,6 +210,18 @@ def test_hold_stops_deliveries_that_a_worker_has_just_claimed(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("stories")
+def test_stopping_worker_releases_the_leases_of_a_claim_whose_reply_was_lost():
+    with Story.begin() as simulation:
+        simulation.publish(2)
+        assert simulation.fail(0, "claim", "lost")
+        acts.restart(simulation, 0)
+        simulation.check()
+        simulation.send_all_that_is_due(lambda _: AttemptResult(200))
+        assert len(simulation.witness.requests) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stories")
 def test_a_restore_under_running_workers_delays_every_request_until_it_is_confirmed():
     with Story.begin() as simulation:
         simulation.publish(2)
