@@ -34,7 +34,7 @@ from fencepost.models import BulkAction, Replay
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending import bulk, replays
 
-_KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "type", "state", "from", "to"}
+_KEYS_OF_DELIVERED_KIND: Final = {"sub", "tenant", "type", "state", "from", "to", "counted"}
 
 
 def find_bulk_action[BulkActionT: BulkAction](kind: type[BulkActionT], id_: str) -> BulkActionT:
@@ -51,7 +51,8 @@ def describe_covered_deliveries(action: BulkAction, *, has_kinds: bool = False) 
     missed = bulk.read_time_in_stored_filter(action.filter, bulk.MISSED_SINCE_FILTER_KEY)
     since = missed or bulk.read_time_in_stored_filter(action.filter, bulk.FAILED_SINCE_FILTER_KEY)
     if kind_of(action) == "delivered" and action.filter.keys() <= _KEYS_OF_DELIVERED_KIND:
-        since = bulk.read_time_in_stored_filter(action.filter, "from")
+        any_time = ANY_TIME if "counted" in action.filter else None
+        since = bulk.read_time_in_stored_filter(action.filter, "from") or any_time
     if since or is_portal_request():
         recipients = ", ".join(
             subscription_names_by_id(

@@ -161,7 +161,8 @@ def _draft_kinds(scope: DeliveryFilter, draft: Callable[[State, str | None], Rep
     dead = draft(State.DLQ, None)
     if _is_all_of_one_subscription(scope):
         add("unsent", partial(_draft_unsent, scope))
-    if scope.since and _is_all_of_one_subscription(replace(scope, type=())):
+    is_quick_to_count = scope.since and _is_all_of_one_subscription(replace(scope, type=()))
+    if is_quick_to_count or "delivered" in kinds:
         add("delivered", partial(_draft_delivered, scope))
     ticked = [kind for kind in kinds if kind != "delivered"]  # the person ticks that themselves
     ids = {"with": [each.id for each in others]}
@@ -186,5 +187,6 @@ def _draft_unsent(scope: DeliveryFilter, timeout: str) -> Replay:
 
 
 def _draft_delivered(scope: DeliveryFilter, timeout: str) -> Replay:
-    delivered = replace(scope, state=(State.DELIVERED,), discarded=None)
+    """Count what arrived in the period, as the figure "Delivered" does: without tests or notices."""
+    delivered = replace(scope, state=(State.DELIVERED,), counted="delivered", discarded=None)
     return ops.bulk.draft_replay(ctx, delivered, timeout=timeout)

@@ -15,11 +15,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import (
-    is_portal_request,
-    portal_or_dashboard_noun,
-    process_services,
-)
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import bulk_pages, names, replay_choice, window
 from fencepost.dashboard.ui.filters import read_bulk_action_scope, read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
@@ -115,9 +111,6 @@ def new() -> BaseResponse:
         return render_page_or_fragment("replays/new.html", **context)
     try:
         since, until = _read_submitted_time_range(scope)
-        if "delivered" in context["kinds"] and not (since and scope.sub):
-            noun = portal_or_dashboard_noun("subscription")
-            raise InvalidInputError("from", f"For delivered events, choose one {noun} and a From.")  # noqa: TRY301
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment("replays/new.html", status=422, faults=faults, **context)

@@ -126,11 +126,10 @@ def draft_replay(
 ) -> Replay:
     """Count the deliveries that a replay would send."""
     is_failed = not scope.discarded and set(scope.state) <= {State.DLQ, State.RETRIED}
-    is_delivered = scope.state == (State.DELIVERED,) and len(scope.sub) == 1 and scope.since
-    if ctx.caller.is_customer and not (is_failed or is_delivered):
+    if ctx.caller.is_customer and not (is_failed or scope.state == (State.DELIVERED,)):
         raise ForbiddenError(
-            "Customers replay the states dlq and retried in bulk, unless discarded."
-            " The state delivered needs one `sub` and a `from`."
+            "Customers replay the states dlq and retried in bulk, unless discarded,"
+            " or else the state delivered alone."
         )
     usual = SLOW_DRAFT_STATEMENT_TIMEOUT if "failed_since" in terms else DRAFT_STATEMENT_TIMEOUT
     scope = resolve_relative_times(ctx.conn, scope)

@@ -167,9 +167,11 @@ def test_delivered_events_of_a_period_are_offered_but_never_ticked(
 ):
     other = records.subscription("other", tenant="acme").id
     records.send(records.deliveries(sub)[0], 200)
+    (begun_before,) = records.deliveries(sub)
     factories.pass_time(records.conn, 600)
-    wanted = records.deliveries(sub, 2)
-    for id_ in (*wanted, *records.deliveries(other)):
+    wanted = [begun_before, *records.deliveries(sub)]
+    test = records.deliveries(sub, event_type="fencepost.test")
+    for id_ in (*wanted, *test, *records.deliveries(other)):
         records.send(id_, 200)
 
     client = portal_client(app, records) if prefix else operator
@@ -180,7 +182,9 @@ def test_delivered_events_of_a_period_are_offered_but_never_ticked(
 
     for form in ({"sub": sub}, {"since": "-5m"}):
         assert "delivered" not in counts(client.get(count(choose="dead", **form).location).text)
-        assert count(choose="delivered", **form).status_code == 422
+        assert (
+            counts(client.get(count(choose="delivered", **form).location).text)["delivered"] == "3"
+        )
     url = count(choose="delivered", sub=sub, since="-5m").location
     page = client.get(url).text
     assert counts(page)["delivered"] == "2"
@@ -218,9 +222,7 @@ def test_an_operators_replay_of_delivered_events_keeps_its_tenant(operator, post
     assert counts(operator.get(url).text)["delivered"] == "1"
 
 
-def test_a_customers_token_replays_delivered_events_only_of_one_endpoint_and_period(
-    app, records, sub
-):
+def test_a_customers_token_replays_only_their_own_delivered_events(app, records, sub):
     foreign = records.subscription(tenant="globex").id
     for each in (sub, foreign):
         records.send(records.deliveries(each)[0], 200)
@@ -229,9 +231,10 @@ def test_a_customers_token_replays_delivered_events_only_of_one_endpoint_and_per
     assert customer.post("/replays", json={"filter": allowed}, status=201)["eligible"] == 1
     of_foreign = {"filter": allowed | {"sub": [str(foreign)]}}
     assert customer.post("/replays", json=of_foreign, status=201)["eligible"] == 0
-    for refused in (
-        {"state": ["delivered"], "from": "-1d"},
-        {"state": ["delivered"], "sub": [str(sub)]},
-        allowed | {"state": ["delivered", "dlq"], "discarded": "1"},
-    ):
-        customer.post("/replays", json={"filter": refused}, status=403)
+    assert (
+        customer.post("/replays", json={"filter": {"state": "delivered"}}, status=201)["eligible"]
+        == 1
+    )
+    customer.post(
+        "/replays", json={"filter": allowed | {"state": ["delivered", "dlq"]}}, status=403
+    )
