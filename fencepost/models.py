@@ -430,8 +430,53 @@ class BulkAction(ABC):
         return self.eligible - self.processed_count - self.skipped
 
 
+type ReplayWait = Literal["endpoint", "hold", "retry"]
+"""A paused subscription or tenant, a hold, or the retry of an ordered subscription's next event."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayProgress:
+    """Where a replay's eligible deliveries are. Each is in exactly one of the counts."""
+
+    arrived: int
+    failed_again: int  # a dead letter again, or waiting for a retry
+    in_flight: int  # requeued, and its attempt has not ended
+    not_started: int
+    skipped: int  # changed since the draft, taken over by another replay, or filtered out
+
+
+class _ReplayCounts:
+    """What follows from the counters that a replay and each of its parts have."""
+
+    __slots__ = ()
+
+    eligible: int
+    requeued: int
+    skipped: int
+    sending: int
+    delivered: int
+    failed: int
+    passed_on: int
+
+    @property
+    def retrying(self) -> int:
+        """The number of deliveries that have had their attempt, and wait for a retry."""
+        return max(0, self.requeued - self.sending - self.delivered - self.failed - self.passed_on)
+
+    @property
+    def progress(self) -> ReplayProgress:
+        """The counts that add up to the eligible deliveries."""
+        return ReplayProgress(
+            arrived=self.delivered,
+            failed_again=self.failed + self.retrying,
+            in_flight=self.sending,
+            not_started=self.eligible - self.requeued - self.skipped,
+            skipped=self.skipped + self.passed_on,
+        )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Replay(BulkAction):
+class Replay(BulkAction, _ReplayCounts):
     """A bulk replay."""
 
     thing = "replay"
@@ -451,6 +496,15 @@ class Replay(BulkAction):
     passed_on: int
     first_failures: Sequence[UUID]  # the first few requeued deliveries with a failed attempt
     paused_reason: str | None  # why the replay paused itself; None unless it has
+    sending: int = 0  # requeued deliveries whose attempt has not ended
+    paused_parts: int = 0  # subscriptions for which it has paused itself
+    waits_for: ReplayWait | None = None  # set while it runs, but none of its parts can go on
+    seconds_left: float | None = None  # of its slowest moving part, if that is known
+
+    @property
+    def is_only_waiting(self) -> bool:
+        """Whether it runs, but can send nothing for now. It goes on by itself."""
+        return self.state == "RUNNING" and self.waits_for is not None
 
     @property
     def processed_count(self) -> int:
@@ -474,7 +528,7 @@ class Replay(BulkAction):
 
 
 @dataclass(frozen=True, slots=True)
-class SubscriptionReplayProgress:
+class SubscriptionReplayProgress(_ReplayCounts):
     """A bulk replay's progress for one subscription."""
 
     subscription_id: UUID
@@ -482,6 +536,14 @@ class SubscriptionReplayProgress:
     eligible: int
     requeued: int
     is_done: bool
+    skipped: int
+    sending: int
+    delivered: int
+    failed: int
+    passed_on: int
+    paused_reason: str | None  # why this part paused itself; None unless it has
+    waits_for: ReplayWait | None
+    pace: float  # recent attempts a second
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

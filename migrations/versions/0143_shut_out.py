@@ -21,4 +21,5 @@ def upgrade() -> None:
     execute_sql("0136_schedules.sql")  # for the subscriptions that were added since
     # These amend the tenants' views as they then stand, so they come last.
     execute_sql("0143_customers.sql", "0141_guest_logins.sql", "0141_recreated.sql")
+    execute_in_views("0143_replay_views.sql")
     execute_in_views("0143_customer_views.sql")

@@ -155,7 +155,7 @@ def is_redraft(action: BulkAction) -> bool:
 def list_replay_parts(
     conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_REPLAY_PARTS_LISTED
 ) -> Sequence[SubscriptionReplayProgress]:
-    """List a replay's parts, largest first."""
+    """List a replay's parts: paused, waiting and unfinished ones first, and then the largest."""
     params = {"id": replay_id, "limit": limit}
     return fetch_all(conn, SubscriptionReplayProgress, _SQL.list_replay_parts, params)
 

@@ -55,11 +55,12 @@ parts AS (
 SELECT {columns} FROM drafted
 
 -- name: list_replay_parts
-SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NULL AS is_done
+SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NULL AS is_done,
+       p.skipped, p.sending, p.delivered, p.failed, p.passed_on, p.paused_reason, p.waits_for, p.pace
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
  WHERE p.replay_id = %(id)s
- ORDER BY p.eligible DESC, p.subscription_id
+ ORDER BY p.paused_reason IS NULL, p.waits_for IS NULL, is_done, p.eligible DESC, p.subscription_id
  LIMIT %(limit)s
 
 -- name: summarize_replay_parts

@@ -1,0 +1,10 @@
+DO $$
+DECLARE
+    tables CONSTANT text := (current_schemas(false))[2];
+BEGIN
+    EXECUTE format('CREATE OR REPLACE VIEW webhook_replays AS SELECT * FROM %I.webhook_replays
+                     WHERE tenant = fencepost_tenant() WITH CHECK OPTION', tables);
+    EXECUTE format('CREATE OR REPLACE VIEW webhook_replay_parts AS SELECT * FROM %I.webhook_replay_parts
+                     WHERE subscription_id IN (SELECT id FROM webhook_subscriptions) AND fencepost_owns_replay(replay_id)
+                      WITH CHECK OPTION', tables);
+END $$;
