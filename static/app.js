@@ -155,12 +155,11 @@
   document.body.addEventListener("toast", ({ detail }) => toast(detail.text ?? detail.value));
 
   /* regions.js handles errors in live regions. */
-  const isFilter = (element) => element?.matches?.("form.filters");
   const isRegion = (element) => element?.dataset && "asOf" in element.dataset;
 
   document.addEventListener("htmx:response:error", ({ detail: { ctx } }) => {
     const status = ctx.response.status;
-    if (status === 401 || (status === 422 && !isFilter(ctx.sourceElement))) return;
+    if (status === 401) return;
     if (ctx.sourceElement?.hasAttribute?.(`hx-status:${status}`)) return; // it handles this status
     if (!isRegion(ctx.sourceElement)) {
       alarm(ctx.text.slice(0, 300) || `That did not work (${status}).`);
@@ -170,8 +169,11 @@
     if (!ctx || isRegion(ctx.sourceElement)) return;
     alarm("The server did not respond. Reload to see the current state, then try again.");
   });
-  document.addEventListener("htmx:after:request", ({ detail: { ctx } }) => {
-    if (isFilter(ctx.sourceElement) && ctx.response.status < 400) alarm("");
+  document.addEventListener("webhooks:visited", ({ detail: { hasArrived, part } }) => {
+    if (!hasArrived) return;
+    alarm("");
+    const line = document.querySelector("#results [data-count]");
+    if (line && !part) announce(line.textContent.trim());
   });
 
   /* ---- copying: the clipboard needs https or localhost, the fallback does not ---- */
@@ -186,7 +188,7 @@
     const source = document.querySelector(button.dataset.copy);
     if (!source) return;
     let text = source.value ?? source.textContent;
-    const open = source.id === "pinned" && byId("panel")?.dataset.open;
+    const open = source.id === "pinned" && new URLSearchParams(location.search).get("open");
     if (open) text += `${text.includes("?") ? "&" : "?"}open=${open}`;
     if (!(await write(source.matches("pre, #secret") ? text : text.trim()))) return;
     const label = button.textContent;
@@ -239,19 +241,21 @@
   // Back would show an answered dialog again.
   addEventListener("pagehide", () => byId("modal")?.close());
 
+  let asked; // the last request for a dialog, which wins
+  document.addEventListener("htmx:before:request", ({ detail: { ctx } }) => {
+    if (ctx.target?.id === "modal-body") asked = ctx;
+  });
+  document.addEventListener("htmx:before:swap", (event) => {
+    const { ctx } = event.detail;
+    if (ctx.target?.id === "modal-body" && ctx !== asked) event.preventDefault();
+  });
+
   document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
     const modal = byId("modal");
-    const target = ctx.target?.id ?? ctx.target;
-    if (
-      (target === "modal-body" || target === "#modal-body") &&
-      byId("modal-body").childElementCount
-    ) {
+    // htmx also reports a swap that it has left out, as after a failure.
+    if (ctx === asked && ctx.swap !== "none") {
       if (!modal.open) modal.showModal();
       (modal.querySelector("[aria-invalid=true]") ?? modal.querySelector("[autofocus]"))?.focus();
-    }
-    if (target === "results") {
-      const line = document.querySelector("#results [data-count]");
-      if (line) announce(line.textContent.trim());
     }
     refresh();
   });
@@ -285,7 +289,7 @@
     const rows = all("main [data-main]");
     if (!rows.length) return;
     const shown = document.querySelector("tr[aria-current] [data-main]"); // in the panel
-    const here = rows.indexOf(shown ?? document.activeElement);
+    const here = rows.indexOf(document.activeElement.closest("[data-main]") ?? shown);
     const at = here < 0 ? (by > 0 ? 0 : rows.length - 1) : here + by;
     rows[Math.max(0, Math.min(rows.length - 1, at))].focus();
     if (byId("panel")?.hidden === false) document.activeElement.click();

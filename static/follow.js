@@ -8,7 +8,6 @@
   const kept = "portal" in root.dataset ? {} : sessionStorage; // as in live.js
   const has = (selector) => document.querySelector(selector);
   const status = has("#follow-status");
-  let asked = null; // the link whose rows are loading
 
   function whyPaused() {
     if (root.dataset.live === "paused") return "live updates are paused.";
@@ -29,21 +28,14 @@
     const why = isOn ? whyPaused() : "";
     const text = why && `Follow paused: ${why}`;
     if (status.textContent !== text) status.textContent = text;
-    const news = has("#new-rows a");
-    if (!isOn || why || !news || news === asked) return;
-    asked = news;
-    news.setAttribute("hx-swap", "outerMorph"); // without scrolling
-    news.click();
+    if (isOn && !why && has("#page:not([aria-busy]) #new-rows a")) showNewRows();
   }
 
   document.addEventListener("change", (event) => {
     if (event.target.id === "follow") kept[KEY] = event.target.checked ? "1" : "0";
     follow();
   });
-  document.addEventListener("htmx:after:swap", () => {
-    asked = null;
-    follow();
-  });
+  document.addEventListener("htmx:after:swap", follow);
   for (const name of ["scroll", "focusin", "focusout", "pointerover", "click", "keyup", "close"]) {
     document.addEventListener(name, () => setTimeout(follow), { capture: true, passive: true });
   }

@@ -1,4 +1,4 @@
-/* Menus: they close as expected, show the value that was chosen, and search for choices.
+/* Menus: they close as expected, and search for choices.
    Without this script they are plain <details> with form fields. */
 "use strict";
 
@@ -10,26 +10,12 @@
     if (keepsFocus) drop.querySelector("summary").focus();
   }
 
-  /* The wording of a custom range matches dashboard/ui/window.py. */
-  function showValue(drop) {
-    const { shows } = drop.dataset;
-    const field = drop.querySelector(`[name=${shows}]:is(:checked, :not([type=radio]))`);
-    let text = field.type === "radio" ? field.parentElement.textContent : field.value || "All";
-    if (shows === "from" && field.value === "custom") {
-      const [from, to] = ["from_at", "to_at"].map((name) =>
-        field.form.elements[name].value.replace("T", " "),
-      );
-      text = from ? `${from} to ${to || "now"}` : to ? `Before ${to}` : text;
-    }
-    drop.querySelector("[data-value]").textContent = text;
-  }
-
   function find(field) {
     const data = new FormData(field.form);
     const query = new URLSearchParams(
       ["tenant", "sub", field.name].map((name) => [name, data.get(name) ?? ""]),
     );
-    const target = field.parentElement.querySelector("[hx-sync]");
+    const target = field.parentElement.querySelector("[data-found]");
     return htmx.ajax("GET", `${field.dataset.finds}?${query}`, {
       source: target,
       target,
@@ -40,7 +26,7 @@
   /* Late matches would replace the choice that is being made, or undo the one that was made. */
   document.addEventListener("htmx:before:swap", (event) => {
     const isInUse = ":is(:active, :focus-within, .drop:not([open]) *)";
-    if (event.target.matches?.(`.menu > [hx-sync]${isInUse}`)) event.preventDefault();
+    if (event.target.matches?.(`[data-found]${isInUse}`)) event.preventDefault();
   });
 
   /* Typing in a picker's search field does not change the filter. */
@@ -61,7 +47,6 @@
     ({ target: drop }) => {
       if (!drop.matches?.(".drop[data-shows]")) return;
       const field = drop.querySelector(".menu > input");
-      if (!drop.open && field?.dataset.finds) field.value = "";
       if (!drop.open || !field) return;
       field.focus();
       if (field.dataset.finds) find(field);
@@ -72,21 +57,16 @@
   let edited; // the menu of the last change
   for (const type of ["input", "submit"]) {
     document.addEventListener(type, ({ target }) => {
-      const form = target.closest?.(".filters");
-      if (!form) return;
+      if (!target.closest?.(".filters")) return;
       edited = opened();
-      if (!form.hasAttribute("hx-get")) form.querySelectorAll("[data-shows]").forEach(showValue);
       if (type === "submit" && edited) close(edited, true);
     });
   }
 
-  /* Buttons show only what was applied. A refused value opens its menu again. */
-  document.addEventListener("htmx:after:request", ({ detail: { ctx } }) => {
-    const form = ctx.sourceElement;
-    if (!form?.matches?.(".filters")) return;
-    form.querySelector(".menu > .fault")?.remove();
-    if (ctx.response.status < 400) return form.querySelectorAll("[data-shows]").forEach(showValue);
-    if (ctx.response.status !== 422 || !edited) return;
+  /* A refused value opens its menu again. */
+  document.addEventListener("htmx:response:error", ({ detail: { ctx } }) => {
+    if (ctx.target?.id !== "page" || ctx.response.status !== 422 || !edited) return;
+    document.querySelector(".menu > .fault")?.remove();
     const fault = Object.assign(document.createElement("p"), {
       className: "fault",
       textContent: ctx.text.slice(0, 300),

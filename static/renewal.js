@@ -89,7 +89,7 @@
 
   /* A request without a session changes nothing, so it can be repeated. */
   document.addEventListener("htmx:before:response", (event) => {
-    const { response, sourceElement: source } = event.detail.ctx;
+    const { response, sourceElement: source, again } = event.detail.ctx;
     if (response.status !== 401) return;
     event.preventDefault();
     event.stopImmediatePropagation();
@@ -98,6 +98,7 @@
     renew().then((isBack) => {
       if (!isBack) return;
       if (isRegion) source.dispatchEvent(new CustomEvent("retry"));
+      else if (again) again();
       else if (source.matches("form")) source.requestSubmit();
       else if (source.matches("a, button")) source.click();
       else htmx.ajax("GET", source.getAttribute("hx-get"), { target: source, swap: "innerHTML" });

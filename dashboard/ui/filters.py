@@ -150,6 +150,12 @@ def read_delivery_filter(source: MultiDict[str, str] | None = None) -> DeliveryF
     )
 
 
+def read_asked_params(*, is_dlq: bool = False) -> dict[str, list[str]]:
+    """Return the address's filter, with its text as it was typed and not as it was understood."""
+    asked = DeliveryFilter.from_params(request.args.to_dict(flat=False), known_only=True)
+    return (replace(asked, state=(), discarded=None) if is_dlq else asked).to_params()
+
+
 def pick_single_params(args: MultiDict[str, str], names: Sequence[str]) -> dict[str, list[str]]:
     """Return these parameters, or raise InvalidInputError if one of them is repeated."""
     for name in names:

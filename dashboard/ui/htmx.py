@@ -24,10 +24,10 @@ from fencepost.dashboard.access.cookies import read_session_cookie
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
-from fencepost.dashboard.ui import layout, scope, zones
+from fencepost.dashboard.ui import layout, zones
 from fencepost.store.rows import read_database_time
 
-VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
+VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, Cookie"
 """Varying on htmx's headers keeps caches from serving a fragment in place of a whole page."""
 
 _ETAG_LENGTH: Final = 24
@@ -35,13 +35,8 @@ _BLANK_CSRF_INPUT_HTML: Final = b'<input type="hidden" name="csrf_token" value="
 
 
 def is_htmx_fragment_request() -> bool:
-    """Return whether htmx wants a fragment. History restores and boosted links get whole pages."""
-    headers = request.headers
-    return (
-        headers.get("HX-Request") == "true"
-        and "HX-History-Restore-Request" not in headers
-        and "HX-Boosted" not in headers
-    )
+    """Return whether htmx sent the request, which then gets errors as plain text."""
+    return request.headers.get("HX-Request") == "true"
 
 
 def swap_target_element_id() -> str | None:
@@ -61,17 +56,6 @@ def render_page_or_fragment(template: str, *, status: int = 200, **context: Any)
     else:
         response = make_response(render_template(template, **context), status)
     response.headers["Vary"] = VARY_HEADER_VALUE
-    return response
-
-
-def render_list_and_push_url(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
-    """Render a list and push its canonical ``url`` to the address bar."""
-    response = render_page_or_fragment(template, **context)
-    if is_htmx_fragment_request() and swap_target_element_id() != "modal-body":
-        if scope.keeps_scope():
-            response.headers.update(scope.describe_scope_in_headers())
-        if url != current_browser_url():
-            response.headers["HX-Push-Url"] = url
     return response
 
 

@@ -102,14 +102,18 @@ class NavigationBarData:
     """Navigation data, loaded lazily so that fragments do not query it."""
 
     @cached_property
-    def dead_letter_count(self) -> int:
-        """The number of dead letters that its link opens, counted up to a limit."""
-        with suppress(InvalidInputError):
-            chosen = DeliveryFilter.from_json(scope.read_scope())
-            return ops.dead_letters.count_matching_deliveries(
-                ctx, filters.narrow_to_dead_letters(chosen)
-            )
-        return 0
+    def dead_letter_counts(self) -> tuple[int, int]:
+        """The number of dead letters that its link opens, and of all, each up to a limit."""
+
+        def count(chosen: DeliveryFilter) -> int:
+            dead = filters.narrow_to_dead_letters(chosen)
+            return ops.dead_letters.count_matching_deliveries(ctx, dead)
+
+        total = count(DeliveryFilter())
+        if total and scope.read_scope():
+            with suppress(InvalidInputError):
+                return count(DeliveryFilter.from_json(scope.read_scope())), total
+        return total, total
 
     @cached_property
     def open_incident_count(self) -> int:
@@ -166,7 +170,6 @@ def init_app(app: Flask) -> None:
         logo=_logo_url,
         delivery_list_endpoint=log_filter.delivery_list_endpoint,
         has_scope=scope.has_scope,
-        keeps_scope=scope.keeps_scope,
         read_scope=scope.read_scope,
         status_looks=statuses.read_status_styles,
         backlog_parts=statuses.list_backlog_parts,

@@ -21,6 +21,7 @@ from fencepost.dashboard.ui.filters import (
     FilterChip,
     active_filter_chips,
     narrow_to_dead_letters,
+    read_asked_params,
     url_with_absolute_times,
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
@@ -71,7 +72,6 @@ class DeliveryListPage:
     # page.
     looked_to: datetime | None
     has_gaps: bool  # the rows are only the latest that a figure counted
-    url: str
     clear_url: str
     newest_url: str | None
     prev_url: str | None
@@ -126,7 +126,7 @@ def read_delivery_list_page(
     page = listed.page
     rows = [row for row in page.rows if isinstance(row, Delivery)]
     unsent = [row for row in page.rows if isinstance(row, UnsentEvent)]
-    query = {**params, **preserved_params}
+    query = {**read_asked_params(is_dlq=is_dlq), **preserved_params}
     names = name_destinations(rows, unsent, scope.sub)
     if limit != rows_per_page():
         query["limit"] = limit
@@ -148,7 +148,6 @@ def read_delivery_list_page(
         matched=listed.matched,
         looked_to=listed.looked_to if len(page.rows) < limit else None,
         has_gaps=listed.has_gaps,
-        url=page_url(after=after, before=before),
         clear_url=url_for(endpoint, **preserved_params),
         newest_url=None if is_first_page else page_url(),
         prev_url=page_url(before=encode_cursor(page.prev)) if page.prev else None,

@@ -69,11 +69,6 @@ def _chooses_period(values: dict[str, Any]) -> bool:
 
 def url_without_scope() -> str:
     """Return this page's address with its other filters alone."""
-    dropped = (*_PARAMS, *_CURSORS, "picked")
+    dropped = (*_PARAMS, *_CURSORS, "picked", "open")
     others = {name: values for name, values in request.args.lists() if name not in dropped}
     return f"{request.script_root}{request.path}?{urlencode(others, doseq=True)}".rstrip("?")
-
-
-def describe_scope_in_headers() -> dict[str, str]:
-    """Return what ``scope.js`` needs to update the links around new results."""
-    return {"X-Scope": urlencode(read_scope()), "X-Without-Scope": url_without_scope()}

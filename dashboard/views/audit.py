@@ -13,7 +13,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import process_services
-from fencepost.dashboard.ui.htmx import render_list_and_push_url
+from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import (
     load_tenant_names,
@@ -59,9 +59,8 @@ def index() -> Response:
     targets = {id_ for each in page.rows if (id_ := parse_uuid_or_none(each.target))}
     names = subscription_names_by_id(targets, with_tenants=True)
     load_tenant_names(id_ for each in page.rows for id_ in (each.tenant, _tenant_of(each)))
-    return render_list_and_push_url(
+    return render_page_or_fragment(
         "audit/index.html",
-        url=url_for(".index", **filter_params, after=after or None, before=before or None),
         chosen=filter_params,
         entries=[_to_display_entry(each, names) for each in page.rows],
         newest_url=url_for(".index", **filter_params) if after or before else None,

@@ -13,7 +13,7 @@ from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui import filters, statuses
 from fencepost.dashboard.ui.export import export_deliveries_as_csv
 from fencepost.dashboard.ui.filters import read_delivery_filter
-from fencepost.dashboard.ui.htmx import render_block_or_304, render_list_and_push_url
+from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
 from fencepost.dashboard.ui.lists import (
     count_rows_since_load,
     name_destinations,
@@ -52,9 +52,8 @@ def index() -> Response:
         preserved_params=kept,
     )
     is_empty = not (listing.rows or listing.events)
-    return render_list_and_push_url(
+    return render_page_or_fragment(
         "deliveries/list.html",
-        url=listing.url,
         listing=listing,
         search=search,
         kept={"unsent": kept.get("unsent")},
@@ -68,7 +67,7 @@ def index() -> Response:
             replace(search.scope, state=(), phase=None, paused=None, discarded=None)
         ),
         gone=frozenset(),
-        form=filters.FilterBarForm(listing.params),
+        form=filters.FilterBarForm(filters.read_asked_params()),
         refusal=is_empty
         and search.scope.q
         and ops.sources.explain_refused_event(ctx, search.scope.q),

@@ -6,7 +6,8 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Response, abort, g, jsonify, request, url_for
+from flask import Response, abort, g, jsonify, render_template, request, url_for
+from markupsafe import Markup
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
@@ -41,6 +42,7 @@ from fencepost.deliveries import customer_wording, explanation
 from fencepost.errors import (
     ConflictError,
     InvalidInputError,
+    NotFoundError,
 )
 from fencepost.models import ErrorClass
 from fencepost.shapes import convert
@@ -195,6 +197,17 @@ def timeline_region(delivery_id: str) -> Response:
 def side_panel(delivery_id: str) -> Response:
     """Show or refresh a delivery beside its list."""
     return _render_view_if_changed(delivery_id, in_panel=True)
+
+
+@blueprint.app_template_global()
+def render_side_panel(delivery_id: UUID) -> Markup:
+    """Render the panel of a list's page. It is empty if the delivery is gone."""
+    try:
+        context = _read_view_context(delivery_id, DeliveryPageParams())
+    except NotFoundError:
+        return Markup()
+    view = render_template("deliveries/_view.html", in_panel=True, opened={}, **context)
+    return Markup(view)  # noqa: S704 - a rendered template
 
 
 def _render_view_if_changed(delivery_id: str, *, in_panel: bool) -> Response:

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, g, request, url_for
+from flask import Blueprint, Response, g, request
 from sqlalchemy import select
 
 from fencepost import operations as ops
@@ -31,7 +31,7 @@ from fencepost.dashboard.ui.filters import (
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
-    render_list_and_push_url,
+    render_page_or_fragment,
 )
 from fencepost.dashboard.ui.lists import (
     FilterMatchCount,
@@ -91,9 +91,8 @@ def _render_flat_list() -> Response:
         is_dlq=True,
         preserved_params=_SHOW_UNGROUPED_QUERY,
     )
-    return render_list_and_push_url(
+    return render_page_or_fragment(
         "dlq/list.html",
-        url=listing.url,
         listing=listing,
         search=search,
         obstacles=reasons_not_replayable(listing.rows),
@@ -103,7 +102,7 @@ def _render_flat_list() -> Response:
         outlook=_read_outlook_if_few(search.scope),
         params=listing.params,
         kept=_SHOW_UNGROUPED_QUERY,
-        **_common_template_context(listing.params),
+        **_common_template_context(),
         pinned_url=listing.pinned_url,
     )
 
@@ -112,16 +111,13 @@ def _render_grouped_view(group: str) -> Response:
     conn = current_request_connection()
     search = understand_as_filter(_read_list_filter(), is_dlq=True)
     list_filter = search.scope
-    params = list_filter.to_params()
     read_context = _types_context if group == "type" else _grouped_view_context
     context = read_context(list_filter)
-    query: dict[str, Any] = params | context["kept"]
-    return render_list_and_push_url(
+    return render_page_or_fragment(
         "dlq/groups.html",
-        url=url_for("dlq.index", **query),
         search=search,
         **context,
-        **_common_template_context(params),
+        **_common_template_context(),
         pinned_url=url_with_absolute_times(conn, "dlq.index", list_filter, context["kept"]),
     )
 
@@ -216,12 +212,12 @@ def _read_outlook_if_few(list_filter: DeliveryFilter) -> ReplayableCountsByHealt
     return _read_outlook(list_filter, grouped, ops.health.read_subscription_health(ctx, subs))
 
 
-def _common_template_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
+def _common_template_context() -> dict[str, Any]:
     """Return the template context that the grouped view and the flat list share."""
     return {
         "totals": read_dlq_totals(),
         "running": ops.bulk.list_running_actions(ctx, Discard, _MAX_RUNNING_DISCARDS_SHOWN),
-        "form": filters.FilterBarForm(params),
+        "form": filters.FilterBarForm(filters.read_asked_params(is_dlq=True)),
     }
 
 

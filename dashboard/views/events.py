@@ -22,7 +22,6 @@ from fencepost.dashboard.ui.first_steps import is_practice_receiver_offered
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
-    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.log_filter import LogFilter, load_filter_bar_context
@@ -64,9 +63,8 @@ _TIMELINE_REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished d
 def index() -> Response:
     """Show the portal's event log."""
     log = LogFilter.from_request()
-    url = url_for(".index", **log.params, after=request.args.get("after") or None)
     context = load_log_template_context(log) | load_filter_bar_context(log)
-    return render_list_and_push_url("events/log.html", url=url, **context)
+    return render_page_or_fragment("events/log.html", **context)
 
 
 @blueprint.get("/events/new")

@@ -20,7 +20,6 @@ from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     redirect_after_post,
     render_block_or_304,
-    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import NavigationBarData, rows_per_page
@@ -42,8 +41,7 @@ blueprint = Blueprint("incidents", __name__)
 def index() -> Response:
     """List incidents: the unsettled ones, and then the others, newest first."""
     context = _read_list_context()
-    url = url_for(".index", **context["chosen"], after=context["after"])
-    return render_list_and_push_url("incidents/list.html", url=url, **context)
+    return render_page_or_fragment("incidents/list.html", **context)
 
 
 @blueprint.get("/_f/incidents")

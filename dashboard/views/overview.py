@@ -26,7 +26,6 @@ from fencepost.dashboard.ui.errors import home_page_path
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
-    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import NavigationBarData
@@ -97,9 +96,8 @@ def index() -> Response:
     period = read_period()
     charts = PeriodCharts(period)
     tiles = _metric_tiles_context(period, charts.period_totals)
-    return render_list_and_push_url(
+    return render_page_or_fragment(
         "overview/index.html",
-        url=url_for(".index", **period.query_params()),
         **_common_template_context(period),
         **tiles,
         charts=charts,
@@ -198,7 +196,7 @@ def refresh_tables() -> Response:
 def refresh_dlq_count() -> Response:
     """Refresh the DLQ count in the navigation bar."""
     nav = NavigationBarData()
-    return render_block_or_304("layout.html", "nav_count", version=nav.dead_letter_count, nav=nav)
+    return render_block_or_304("layout.html", "nav_count", version=nav.dead_letter_counts, nav=nav)
 
 
 def _common_template_context(period: StatisticsPageParams) -> dict[str, Any]:

@@ -24,7 +24,6 @@ from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     is_htmx_fragment_request,
     render_block_or_304,
-    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.log_filter import LogFilter
@@ -106,9 +105,7 @@ def show(subscription_id: str) -> Response:
         context["tiles"] = _build_tiles(
             charts, period, context["subscription"], context["standing"]
         )
-    return render_list_and_push_url(
-        _DETAIL_PAGE_TEMPLATE, url=page_context["link"](), charts=charts, **context
-    )
+    return render_page_or_fragment(_DETAIL_PAGE_TEMPLATE, charts=charts, **context)
 
 
 def _build_tiles(

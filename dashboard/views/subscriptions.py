@@ -16,7 +16,7 @@ from fencepost.dashboard.ui.event_log import load_log_template_context
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
-    render_list_and_push_url,
+    render_page_or_fragment,
 )
 from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import read_enum_query_param
@@ -55,7 +55,7 @@ def index() -> Response:
         )
     else:
         context = _operator_list_context()
-    return render_list_and_push_url("subscriptions/list.html", url=context["here"], **context)
+    return render_page_or_fragment("subscriptions/list.html", **context)
 
 
 @blueprint.get("/_f/subscriptions")

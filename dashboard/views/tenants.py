@@ -27,7 +27,6 @@ from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
-    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import rows_per_page
@@ -103,9 +102,8 @@ def index() -> Response:
     streaks: dict[str, list[endpoints.FailureStreak]] = {row.id: [] for row in rows}
     for id_, streak in endpoints.read_failure_streaks(ctx.conn, owners).items():
         streaks[owners[id_]].append(streak)
-    return render_list_and_push_url(
+    return render_page_or_fragment(
         "tenants/list.html",
-        url=url_for(".index", tenant=search_text, sort=None if sort == "failing" else sort),
         rows=rows,
         wanted=search_text,
         sort=sort,

@@ -15,6 +15,7 @@ from fencepost.resources import resource_path
 STATIC = resource_path("static")
 VENDORED = tomllib.loads((STATIC / "vendor" / "VENDOR.toml").read_text())["file"]
 BUDGETS = {
+    "address.js": (5_000, 2_200),
     "app.css": (11_000, 3_700),
     "app.js": (13_000, 4_600),
     "charts.css": (12_500, 3_500),
@@ -33,16 +34,15 @@ BUDGETS = {
     "incident.css": (2_000, 800),
     "live.js": (6_400, 2_400),
     "log.css": (3_600, 1_300),
-    "menus.js": (5_200, 2_000),
+    "menus.js": (4_200, 1_700),
     "narrow.css": (5_000, 1_700),
-    "panel.js": (3_200, 1_400),
+    "panel.js": (2_500, 1_200),
     "parts.css": (15_500, 3_900),
     "portal.css": (2_500, 1_000),
     "regions.js": (2_000, 1_000),
     "renewal.js": (5_000, 2_100),
     "rows.css": (6_500, 2_300),
     "rows.js": (1_000, 500),
-    "scope.js": (1_000, 600),
     "selection.css": (1_200, 600),
     "selection.js": (5_000, 2_000),
     "session.js": (1_300, 800),

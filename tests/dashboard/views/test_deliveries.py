@@ -97,10 +97,6 @@ def test_the_list_has_a_period_only_if_one_was_picked(viewer, records):
     for query in ("", "from=", f"sub={sub.id}", "phase=waiting"):
         assert shown(viewer.get(f"/deliveries?{query}").text) == [new, old]
     assert shown(viewer.get("/deliveries?from=-1d").text) == [new]
-    for query, canonical in (("from=-24h", "?from=-1d"), ("from=", "")):
-        asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/other"}
-        answer = viewer.get(f"/deliveries?{query}", headers=asked)
-        assert answer.headers["HX-Push-Url"] == f"/deliveries{canonical}"
 
 
 def test_large_match_count_is_estimated_from_rollups(

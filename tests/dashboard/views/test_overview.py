@@ -265,16 +265,6 @@ def test_the_automatic_period_is_the_shortest_with_fifty_deliveries(viewer, reco
     assert f'"automatic">{PRESET_RANGE_LABELS[start]}<' in viewer.get(f"/overview?sub={sub}").text
 
 
-def test_pushed_url_omits_default_parameters(viewer: FlaskClient, records: Records) -> None:
-    records.subscription()
-    asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/overview"}
-    answer = viewer.get("/overview?sub=&from=&seg=total", headers=asked)
-    assert answer.text.lstrip().startswith('<div id="results"')
-    assert "HX-Push-Url" not in answer.headers
-    answer = viewer.get("/overview?sub=&from=-24h&seg=total", headers=asked)
-    assert answer.headers["HX-Push-Url"] == "/overview?from=-1d"
-
-
 def test_empty_overview_shows_the_steps_to_a_first_delivery(
     as_role: Callable[[str], FlaskClient], records: Records
 ) -> None:

@@ -90,9 +90,7 @@ def test_list_returns_only_the_block_named_by_hx_target(viewer: FlaskClient) -> 
         page = viewer.get(path)
         assert "<html" in page.text
         for answer in (block, page):
-            assert answer.headers["Vary"] == (
-                "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
-            )
+            assert answer.headers["Vary"] == "HX-Request, HX-Target, Cookie"
 
 
 @pytest.mark.parametrize(
@@ -115,10 +113,8 @@ def test_navigation_marks_the_current_section(
 @pytest.mark.parametrize(
     "headers",
     [
-        asking("div#nothing"),
+        asking("div#page"),
         asking("div"),
-        asking("div#results", **{"HX-History-Restore-Request": "true"}),
-        asking("div#results", **{"HX-Boosted": "true"}),
         {"HX-Target": "div#results"},
     ],
 )
@@ -126,16 +122,6 @@ def test_request_without_a_usable_htmx_target_gets_the_full_page(
     viewer: FlaskClient, headers: dict[str, str]
 ) -> None:
     assert "<html" in viewer.get("/deliveries", headers=headers).text
-
-
-def test_url_is_pushed_only_when_the_filter_changes(viewer: FlaskClient) -> None:
-    headers = asking("div#results", **{"HX-Current-URL": "http://localhost/deliveries"})
-    changed = viewer.get("/deliveries?state=dlq&type=&nonsense=1&limit=50", headers=headers)
-    assert changed.headers["HX-Push-Url"] == "/deliveries?state=dlq"
-    headers["HX-Current-URL"] = "http://localhost/deliveries?state=dlq"
-    same = viewer.get("/deliveries?state=dlq&type=", headers=headers)
-    assert "HX-Push-Url" not in same.headers
-    assert "HX-Push-Url" not in viewer.get("/deliveries?state=dlq").headers
 
 
 def regions_of(client: FlaskClient, paths: list[str]) -> list[str]:
@@ -157,7 +143,6 @@ def test_unchanged_region_returns_304(
         assert answer.status_code == 200, path
         assert answer.headers["Cache-Control"] == "private, no-cache"
         assert "HX-Request" in answer.headers["Vary"]
-        assert "HX-Push-Url" not in answer.headers
         tag = answer.headers["ETag"]
         assert tag.startswith('W/"')
         again = admin.get(path, headers={**HX, "If-None-Match": tag})

@@ -67,7 +67,7 @@ def test_holds_and_replays_are_reached_without_an_entry_of_their_own(as_role):
 def test_scope_survives_the_tab_of_replays(viewer):
     for path, other in (("/dlq", "/replays"), ("/replays", "/dlq")):
         page = viewer.get(f"{path}?tenant=acme&from=-6h").text
-        assert f'<a href="{other}?tenant=acme&amp;from=-6h" data-scoped>' in page
+        assert f'<a href="{other}?tenant=acme&amp;from=-6h">' in page
 
 
 @pytest.mark.parametrize("period", [{}, {"from": ["-1d"]}, {"from": ["-7d"], "to": ["-1s"]}])

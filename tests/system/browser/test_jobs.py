@@ -199,7 +199,7 @@ def test_one_click_copies_a_link_with_the_scope_and_the_open_delivery(overview):
     page = overview
     page.goto("/deliveries?tenant=acme")
     page.locator("#rows [data-main]").first.click()
-    opened = page.locator("#panel").get_attribute("data-open")
+    opened = page.locator("#panel #delivery-id").text_content()
     page.locator("#results").get_by_role("button", name="Copy link").click()
     expect(page.get_by_role("button", name="Copied")).to_be_visible()
     copied = page.evaluate("navigator.clipboard.readText()")
