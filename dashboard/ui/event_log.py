@@ -63,7 +63,8 @@ def load_log_template_context(log: LogFilter, *, is_short: bool = False) -> dict
     cursor = None if is_short else request.args.get("after") or None
     after = cursors.decode(cursor, scope=cursor_scope, field="after")
     until = _page_loaded_at()
-    meant = replace(log, scope=understand(log.scope).scope)
+    search = understand(log.scope)
+    meant = replace(log, scope=search.scope)
     limit = LOG_PREVIEW_ROWS if is_short else ROWS_PER_PAGE
     lines, next_position, unsent_since = _read_page_of_lines(meant, limit, after, until)
     loaded_at = presentation.format_rfc3339(until or g.now) if lines else None
@@ -71,6 +72,7 @@ def load_log_template_context(log: LogFilter, *, is_short: bool = False) -> dict
     ids = {log.passed_by, *(line.subscription_id for line in lines)}
     return {
         "log_filter": log,
+        "search": search,
         "log_params": params,
         "lines": lines,
         "unsent_since": unsent_since,

@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from itertools import pairwise
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -29,12 +30,14 @@ from fencepost.store.history.deliveries import (
     find_subscriptions_by_url,
     search_exact_or_prefix,
     search_exact_then_substring,
+    search_inside_keys,
 )
 from fencepost.store.lists import MAX_SUCCESS_STATUS
 from fencepost.text import mask_url, tenant_label
 
 _PUNCTUATION: Final = "#\"'“”()[].,;:?!"
 _MAX_WORDS: Final = 4
+_MAX_OTHER_KEYS: Final = 5
 _STATUS_PATTERN: Final = re.compile(r"(?:(?:http|status) ?)?([2-5](?:xx|[0-9]{2}))")
 _TENANT_WORD_PATTERN: Final = re.compile(r"^(customer|tenant) ", re.IGNORECASE)
 _TYPE_OR_URL_PATTERN: Final = re.compile(r"[!-~]*[A-Za-z.][!-~]*")
@@ -63,6 +66,7 @@ class Search:
 
     scope: DeliveryFilter
     typed: str | None = None  # the text, if the filter has another
+    left_out: Sequence[str] = ()  # the typed words that what is shown does not match
     tenants_without: Sequence[str] = ()  # those that the text named, but that have no such event
     results: SearchResults = SearchResults()  # noqa: RUF009 - immutable
     meant: Meaning | None = None  # the filter that has replaced the text
@@ -112,24 +116,76 @@ def search_everything(text: str) -> SearchResults:
 def understand(scope: DeliveryFilter) -> Search:
     """Return the filter whose text finds events: as typed, or else as it was likely meant.
 
-    References are hashed, so each spelling is a search of its own.
+    A key that has all the words comes before a reference that is only one of them.
     """
     if not (text := scope.q):
         return Search(scope)
-    words = _list_words(text)
-    spellings = (each for word in words for each in (word, word.upper(), word.lower()))
-    for spelling in dict.fromkeys([text, *spellings]):
-        exact = search_exact_or_prefix(ctx.conn, spelling, keyring=ctx.keyring).exact
-        if not any(map(_is_listed, exact)):
-            continue
-        if spelling == text:
-            return Search(scope, results=SearchResults(exact))
-        named = _find_tenants([word for word in words if word.lower() != spelling.lower()])
-        having = tuple(sorted(named.intersection(hit.tenant for hit in exact)))
-        meant = replace(scope, q=spelling, tenant=scope.tenant or having)
-        meant = ops.deliveries.fill_derived_filter_fields(ctx, meant)
-        return Search(meant, text, tenants_without=() if having else sorted(named))
-    return Search(scope)
+    if exact := _find_listed(text):
+        return Search(scope, results=SearchResults(exact))
+    words = _split_words(text)
+    reference, exact = _find_reference(words)
+    rest = _words_besides(words, reference)
+    name, named = _find_tenants(rest if reference else words[:-1])
+    left_out = _words_besides(rest, name)
+    keyed = _find_keyed(words)
+    if name and not keyed:
+        keyed = [hit for hit in _find_keyed(_words_besides(words, name)) if hit.tenant in named]
+    if left_out and {hit.id for hit in keyed} - {hit.id for hit in exact}:
+        return _as_keys(scope, keyed, reference)
+    if not reference:
+        return Search(scope)
+    having = tuple(sorted(named.intersection(hit.tenant for hit in exact)))
+    meant = _with_text(replace(scope, tenant=scope.tenant or having), reference)
+    return Search(meant, text, left_out, tenants_without=() if having else sorted(named))
+
+
+def _find_listed(text: str) -> Sequence[SearchHit]:
+    """Return the exact matches, if an event or a delivery is among them."""
+    exact = search_exact_or_prefix(ctx.conn, text, keyring=ctx.keyring).exact
+    return exact if any(map(_is_listed, exact)) else ()
+
+
+def _find_reference(words: Sequence[str]) -> tuple[str, Sequence[SearchHit]]:
+    """Return the first word that finds events, with its name in front if that does too.
+
+    References are hashed, so each spelling is a search of its own.
+    """
+    names = {word: name.lower() for name, word in pairwise(words)}
+    for word in _likeliest_references(words):
+        for spelling in dict.fromkeys((word, word.upper(), word.lower())):
+            if not (exact := _find_listed(spelling)):
+                continue
+            if word in names and (narrower := _find_listed(f"{names[word]}:{spelling}")):
+                return f"{names[word]}:{spelling}", narrower
+            return spelling, exact
+    return "", ()
+
+
+def _find_keyed(words: Sequence[str]) -> list[SearchHit]:
+    """Return the events whose key has each of several words, and not inside a longer one."""
+    if not words[1:]:
+        return []
+    patterns = [rf"(?<![a-z0-9]){re.escape(word)}(?![a-z0-9])" for word in words]
+    return [
+        hit
+        for hit in search_inside_keys(ctx.conn, words, is_bound=bool(g.actor.tenant))
+        if all(re.search(each, hit.label, re.IGNORECASE) for each in patterns)
+    ]
+
+
+def _as_keys(scope: DeliveryFilter, keyed: Sequence[SearchHit], reference: str) -> Search:
+    """Search for the only key, or offer each of several."""
+    keys = list(dict.fromkeys(hit.label for hit in keyed))
+    others = [Meaning(f"the key {key}", _with_text(scope, key)) for key in keys[:_MAX_OTHER_KEYS]]
+    if reference:
+        others.append(Meaning(f"the reference {reference}", _with_text(scope, reference)))
+    if keys[1:]:
+        return Search(scope, results=SearchResults(in_keys=keyed), others=others)
+    return Search(others[0].scope, scope.q, others=others[1:])
+
+
+def _with_text(scope: DeliveryFilter, text: str) -> DeliveryFilter:
+    return ops.deliveries.fill_derived_filter_fields(ctx, replace(scope, q=text))
 
 
 def understand_as_filter(scope: DeliveryFilter, *, is_dlq: bool = False) -> Search:
@@ -139,7 +195,7 @@ def understand_as_filter(scope: DeliveryFilter, *, is_dlq: bool = False) -> Sear
     search = understand(scope)
     meanings = list_meanings(scope, is_dlq=is_dlq)
     if search.results.exact or not meanings:
-        return replace(search, others=meanings)
+        return replace(search, others=[*search.others, *meanings])
     return Search(meanings[0].scope, scope.q, meant=meanings[0], others=meanings[1:])
 
 
@@ -149,13 +205,18 @@ def understand_or_find_similar(scope: DeliveryFilter) -> Search:
     if not scope.q or search.typed or search.results.exact:
         return search
     results = search_everything(scope.q)
-    number = _list_words(scope.q)[0]
-    if number != scope.q and not (results.hits or results.types):
+    if search.results.hits and not results.hits:
+        return search
+    words = _split_words(scope.q)
+    left_out: Sequence[str] = ()
+    if words and words != [scope.q] and not (results.hits or results.types):
+        number = _likeliest_references(words)[0]
         results = search_everything(number)
+        left_out = _words_besides(words, number) if results.hits or results.types else ()
     if [hit.kind for hit in results.hits] == ["tenant"] and not results.types:
         meant = _as_tenant(scope, results.hits[0].id)
-        return Search(meant.scope, scope.q, meant=meant)
-    return Search(scope, results=results)
+        return Search(meant.scope, scope.q, left_out, meant=meant)
+    return replace(search, left_out=left_out, results=results)
 
 
 def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meaning]:
@@ -218,23 +279,29 @@ def _is_listed(hit: SearchHit) -> bool:
     return hit.kind in {"event", "delivery"}
 
 
-def _list_words(text: str) -> list[str]:
+def _split_words(text: str) -> list[str]:
+    return list(filter(None, (word.strip(_PUNCTUATION) for word in text.split())))
+
+
+def _likeliest_references(words: Sequence[str]) -> list[str]:
     """Return the words that are most likely a reference: those with a digit, then the last."""
-    words = [word.strip(_PUNCTUATION) for word in reversed(text.split())]
-    return sorted(words, key=lambda word: not any(map(str.isdigit, word)))[:_MAX_WORDS]
+    return sorted(words[::-1], key=lambda word: not any(map(str.isdigit, word)))[:_MAX_WORDS]
 
 
-def _find_tenants(names: Sequence[str]) -> set[str]:
-    """Return the tenants in whose id or name a word begins with a name. The rarest name decides."""
-    found = [
-        {
-            each.id
-            for each in search_tenants(ctx.conn, name, limit=MAX_SEARCH_HITS)
-            if re.search(
-                rf"(?<![a-z]){re.escape(name)}", tenant_label(each.id, each.name), re.IGNORECASE
-            )
-        }
-        for name in names
-        if len(name) >= MIN_SEARCH_PREFIX_LENGTH and not g.actor.tenant
-    ]
-    return min(filter(None, found), key=len, default=set())
+def _words_besides(words: Sequence[str], used: str) -> list[str]:
+    """Return the words that are neither ``used``, nor its name or value if it is a reference."""
+    parts = {used.lower(), *used.lower().split(":", 1)}
+    return [word for word in words if word.lower() not in parts]
+
+
+def _find_tenants(words: Sequence[str]) -> tuple[str, set[str]]:
+    """Return the word that names the fewest tenants, and those: a word of their label begins so."""
+    names = [word for word in words if len(word) >= MIN_SEARCH_PREFIX_LENGTH and not g.actor.tenant]
+    found = {name: tenants for name in names[:_MAX_WORDS] if (tenants := _tenants_named(name))}
+    return min(found.items(), key=lambda each: len(each[1]), default=("", set()))
+
+
+def _tenants_named(name: str) -> set[str]:
+    pattern = re.compile(rf"(?<![a-z]){re.escape(name)}", re.IGNORECASE)
+    candidates = search_tenants(ctx.conn, name, limit=MAX_SEARCH_HITS)
+    return {each.id for each in candidates if pattern.search(tenant_label(each.id, each.name))}

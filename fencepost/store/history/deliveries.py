@@ -401,8 +401,7 @@ def search_exact_then_substring(
         "host": text.split("://", 1)[-1].partition("/")[0].lower(),  # also of a pasted URL
         "limit": MAX_SEARCH_HITS,
         "names": NAME_SEARCH_SCAN_LIMIT,
-        "events": SINGLE_TENANT_SCAN_LIMIT if is_bound else MAX_EVENTS_SEARCHED,
-        "start": start or UUID(int=2**128 - 1),
+        **_events_to_search(start, is_bound=is_bound),
     }
     results = SearchResults(
         by_prefix=hits,
@@ -413,7 +412,7 @@ def search_exact_then_substring(
     )
     if not _PRINTABLE_ASCII_PATTERN.fullmatch(text):
         return results
-    events = fetch_all(conn, SearchHit, _SQL.search_keys_by_substring, params)
+    events = search_inside_keys(conn, text.split(), is_bound=is_bound, start=start)
     types = [row[0] for row in conn.execute(_SQL.search_types_by_substring, params)]
     next_event: UUID | None
     if len(events) == MAX_SEARCH_HITS:
@@ -421,6 +420,25 @@ def search_exact_then_substring(
     else:
         next_event = fetch_value(conn, _SQL.find_first_unsearched_event, params)
     return replace(results, in_keys=events, types=types, next_event=next_event)
+
+
+def search_inside_keys(
+    conn: Connection[Any], words: Sequence[str], *, is_bound: bool, start: UUID | None = None
+) -> list[SearchHit]:
+    """Return the newest events whose idempotency key contains every word, in any case."""
+    if not _PRINTABLE_ASCII_PATTERN.fullmatch("".join(words)):
+        return []
+    literals = (re.sub(r"[\\%_]", r"\\\g<0>", word.lower()) for word in words)
+    params = {"patterns": [f"%{each}%" for each in literals], "limit": MAX_SEARCH_HITS}
+    params |= _events_to_search(start, is_bound=is_bound)
+    return fetch_all(conn, SearchHit, _SQL.search_keys_by_substring, params)
+
+
+def _events_to_search(start: UUID | None, *, is_bound: bool) -> dict[str, Any]:
+    return {
+        "events": SINGLE_TENANT_SCAN_LIMIT if is_bound else MAX_EVENTS_SEARCHED,
+        "start": start or UUID(int=2**128 - 1),
+    }
 
 
 def find_subscriptions_by_url(conn: Connection[Any], text: str) -> tuple[UUID, ...]:

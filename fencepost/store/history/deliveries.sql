@@ -209,7 +209,7 @@ SELECT EXISTS (SELECT FROM webhook_tenants OFFSET %(names)s)
 SELECT 'event' AS kind, e.id::text AS id, e.idempotency_key AS label, e.created_at AS at, e.tenant
   FROM (SELECT id, idempotency_key, created_at, tenant FROM webhook_events
          WHERE id <= %(start)s ORDER BY id DESC LIMIT %(events)s) e
- WHERE strpos(lower(e.idempotency_key COLLATE "C"), lower(%(text)s)) > 0
+ WHERE lower(e.idempotency_key COLLATE "C") LIKE ALL (%(patterns)s::text[])
  ORDER BY e.id DESC LIMIT %(limit)s
 
 -- name: search_types_by_substring

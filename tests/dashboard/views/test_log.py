@@ -160,7 +160,30 @@ def test_search_forgives_what_people_paste(viewer, records, send, pasted, tenant
     sent = {name[0]: send("a.b", name, order="INV-9001") for name in ("acme", "globex9-corp")}
     page = viewer.get("/search", query_string={"q": pasted}, follow_redirects=True).text
     assert {id_ for id_, _ in lines(records, page)} == {sent[each] for each in tenants}
-    assert ("so this shows <q>INV-9001</q>" if tenants else "Try a whole reference") in page
+    assert re.search("this shows <q>(order:)?INV-9001" if tenants else "Try a whole ref", page)
+
+
+def test_a_search_drops_no_word_in_silence(app, viewer, records, send):
+    def found(text):
+        page = read(viewer, f"/search?q={text}")
+        return {id_ for id_, _ in lines(records, page)}, 'data-testid="left-out"' in page
+
+    factories.pass_time(records.conn, -4000)
+    records.subscription(tenant="acme")
+    order, invoice = send("a.b", order="4713"), send("a.b", key="invoice-4713-sent")
+    send("a.b", key="invoice-47130-sent")
+    assert found("order+4713") == ({order}, False)
+    for text in ("invoice+4713", "4713+Invoice", "acme+invoice+%234713"):
+        assert found(text) == ({invoice}, False)
+    assert found("refund+4713") == ({order}, True)
+    customer = portal_client(app, records)
+    page = read(customer, "/portal/events?q=invoice+4713")
+    assert page.count('data-testid="line"') == 1
+    assert "this shows <q>invoice-4713-sent</q>" in page
+    assert 'data-testid="left-out"' in read(customer, "/portal/events?q=refund+4713")
+    paid = send("a.b", key="invoice-4713-paid")
+    assert found("invoice+4713")[0] >= {invoice, paid}
+    assert "the key invoice-4713-paid" in read(viewer, "/dlq?q=invoice+4713")
 
 
 def test_a_reference_that_exists_as_typed_is_not_respelled(viewer, records, send):
