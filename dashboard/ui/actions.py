@@ -50,8 +50,8 @@ SUBSCRIPTION_ACTION_BUTTONS: Final = (
     ),
     ActionButton(
         "turn-off", "Turn off",
-        "It gets no events until it is turned on, and none wait for it. What it misses can be "
-        "sent later.", Role.OPERATOR, "square", asks_reason=True,
+        "It gets no events until it is turned on, and new ones do not wait for it. What it misses "
+        "can be sent later.", Role.OPERATOR, "square", asks_reason=True,
     ),
     ActionButton(
         "resume", "Resume", "It gets its events again.", Role.OPERATOR, "play", "primary",
@@ -78,8 +78,8 @@ SUBSCRIPTION_ACTION_BUTTONS: Final = (
     ),
     ActionButton(
         "remove", "Remove",
-        "It receives no more events, and its pending deliveries are not sent. Its history "
-        "is kept.", Role.ADMIN, "bin", "danger",
+        "It receives no more events, and nothing can be replayed to it. Its history is kept.",
+        Role.ADMIN, "bin", "danger",
     ),
 )  # fmt: skip
 

@@ -160,6 +160,7 @@ def _render_action_confirmation(
         subscription=subscription,
         action=actions.reword_action_for_subscription(subscription, action),
         standing=current_backlog,
+        loss=ops.losses.describe_removal(ctx, [subscription]) if name == "remove" else None,
         waiting=waiting,
         faults={fault.field: str(fault)} if fault else {},
         overlaps=_SECRET_OVERLAP_CHOICES,

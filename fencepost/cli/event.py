@@ -112,8 +112,9 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     Deliveries and timelines are kept. Pending deliveries end up in the DLQ, and the event can no
     longer be replayed.
     """
-    require_typed_confirmation("erase its payload", str(event_id)[:8], yes=yes)
     with open_session() as db:
+        print_to_stderr(ops.losses.describe_erasure(db, event_id))
+        require_typed_confirmation("erase its payload", str(event_id)[:8], yes=yes)
         event = ops.payloads.erase_event(db, event_id, reason=reason)
         deliveries = list_event_deliveries(db.conn, event_id)
         finding = read_payload_check_failure(db.conn, event_id)

@@ -41,7 +41,7 @@ from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.rows import read_database_time
 from fencepost.subscriptions.credentials import MAX_CREDENTIAL_FILE_BYTES
-from fencepost.text import escape_to_one_line, format_duration
+from fencepost.text import escape_to_one_line, format_count_with_noun, format_duration
 
 _SOURCE_NAME_ARGUMENT = click.argument("name")
 _REFUSAL_CODE_OPTION_TYPE = click.Choice([*map(str, RefusalCode)])
@@ -225,9 +225,10 @@ def remove(name: str, *, yes: bool) -> None:
     """Remove a source. Its table stays, and so do the rows that have not been relayed."""
     with open_session() as db:
         source = ops.sources.get_source_by_name(db, name)
-        if source.state is not SourceState.RELAYING:
+        if source.backlog or source.state is not SourceState.RELAYING:
             print_to_stderr(
-                f"Source {name} may have rows that were not relayed: {source.status_in_words}."
+                f"Source {name} may have rows that were not relayed"
+                f" ({source.backlog_in_words}): {source.status_in_words}."
             )
         require_typed_confirmation("remove this source", name, yes=yes)
         ops.sources.unregister_source(db, name)
@@ -338,9 +339,8 @@ def _retry_or_discard_rows(
     is_confirmed: bool = True,
 ) -> int:
     with open_session() as db:
-        ops.sources.get_source_by_name(db, name)
         bounded_selection = replace(selection, until=read_database_time(db.conn))
-        require_typed_confirmation(
-            "delete these rows, which exist nowhere else", verb, yes=is_confirmed
-        )
+        count = ops.sources.count_refused_rows(db, name, bounded_selection)
+        rows = format_count_with_noun(count, "row")
+        require_typed_confirmation(f"delete {rows} for good", verb, yes=is_confirmed)
         return ops.sources.retry_or_discard_rows(db, name, verb, bounded_selection)

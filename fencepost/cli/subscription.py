@@ -617,10 +617,11 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
 def remove(which: str, tenant: str | None, *, yes: bool) -> None:
     """Remove a subscription.
 
-    Its pending deliveries go to the DLQ, and its history is kept.
+    Says how many waiting deliveries and dead letters this gives up. Its history is kept.
     """
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        print_to_stderr(ops.losses.describe_removal(db, [sub]))
         require_typed_confirmation(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
         removed = ops.pauses.remove_subscription(db, sub.id)
     click.echo(f"{removed.name} is removed.")

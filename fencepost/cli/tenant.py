@@ -339,6 +339,7 @@ def remove(tenant: str, *, yes: bool) -> None:
     """
     with open_session() as db:
         store.require_tenant_or_its_data(db.conn, tenant)
+        print_to_stderr(ops.losses.describe_tenant_removal(db, tenant.strip()))
         require_typed_confirmation("remove it and erase its data", tenant.strip(), yes=yes)
         removed = ops.tenants.remove_and_erase_tenant(
             db, tenant, batches=_MAX_FOREGROUND_ERASE_BATCHES

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         holds,
         incidents,
         logins,
+        losses,
         mail,
         pauses,
         payloads,
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "accounts", "audit", "bulk", "counted", "dead_letters", "deliveries", "event_log",
-    "event_types", "health", "holds", "incidents", "logins", "mail", "pauses", "payloads",
-    "publishing", "sources", "subscriptions", "tenants", "tokens", "users", "workers",
+    "event_types", "health", "holds", "incidents", "logins", "losses", "mail", "pauses",
+    "payloads", "publishing", "sources", "subscriptions", "tenants", "tokens", "users", "workers",
 ]  # fmt: skip
 
 

@@ -189,6 +189,11 @@ def list_refused_rows(
     )
 
 
+def count_refused_rows(ctx: OperationContext, name: str, selection: RefusedRowSelection) -> int:
+    """Count the rows that a retry or a discard would act on."""
+    return refusals.count_selected_rows(ctx.conn, get_source_by_name(ctx, name), selection)
+
+
 def explain_refused_event(ctx: OperationContext, text: str) -> str | None:
     """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:

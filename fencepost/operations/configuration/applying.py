@@ -339,6 +339,8 @@ class Plan:
             self._replaced_sources.append(source.name)
             run = partial(sources.remove_source, self._conn, source.name, actor=self._actor)
             details = [f"url: {source.address}"]
+            if source.backlog:
+                details.append(f"rows that stay in its table, unsent: {source.backlog_in_words}")
             self._add_change(PlannedChange("remove", "source", source.name, None, details, 1, run))
 
     def _plan_source(self, entry: SectionEntry, old: Source | None) -> None:

@@ -68,7 +68,9 @@ def list_tenants_with_portal_contacts(conn: Connection[Any], tenant: str | None)
     return [id_ for (id_,) in rows]
 
 
-def count_unsent_deliveries(conn: Connection[Any], ids: list[UUID]) -> dict[UUID, tuple[int, int]]:
+def count_unsent_deliveries(
+    conn: Connection[Any], ids: list[UUID], maximum: int | None = None
+) -> dict[UUID, tuple[int, int]]:
     """Return how many deliveries of each subscription wait, and how many are dead letters."""
-    rows = conn.execute(_SQL.count_unsent_deliveries, {"ids": ids})
+    rows = conn.execute(_SQL.count_unsent_deliveries, {"ids": ids, "maximum": maximum})
     return {id_: (waiting, dead) for id_, waiting, dead in rows}

@@ -33,6 +33,8 @@ SELECT id FROM webhook_tenants
 
 -- name: count_unsent_deliveries
 SELECT s.id,
-       (SELECT count(*) FROM webhook_deliveries d WHERE d.subscription_id = s.id AND {is_waiting}),
-       (SELECT count(*) FROM webhook_deliveries d WHERE d.subscription_id = s.id AND {is_undiscarded_dead_letter})
+       (SELECT count(*) FROM (SELECT FROM webhook_deliveries d
+                               WHERE d.subscription_id = s.id AND {is_waiting} LIMIT %(maximum)s) d),
+       (SELECT count(*) FROM (SELECT FROM webhook_deliveries d
+                               WHERE d.subscription_id = s.id AND {is_undiscarded_dead_letter} LIMIT %(maximum)s) d)
   FROM unnest(%(ids)s::uuid[]) AS s(id)

@@ -197,6 +197,15 @@ def explain_refused_event(conn: Connection[Any], event_id: UUID) -> str | None:
     return f"Its row in source {source} was {fate}: {reason}."
 
 
+def count_selected_rows(
+    conn: Connection[Any], source: Source, selection: RefusedRowSelection
+) -> int:
+    """Count the selected rows that are not discarded yet."""
+    params = {"source_id": source.id, **asdict(selection)}
+    ((count,),) = conn.execute(_SQL.count_selected_rows, params)
+    return int(count)
+
+
 def mark_refused_rows_for_retry(
     conn: Connection[Any], source: Source, selection: RefusedRowSelection, *, actor: str
 ) -> int:

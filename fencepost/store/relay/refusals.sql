@@ -90,6 +90,9 @@ SELECT sealed, reason, original_id FROM webhook_source_refusals
 source_id = %(source_id)s AND state IN ('refused', 'retrying') AND (%(ids)s::uuid[] IS NULL OR id = ANY (%(ids)s))
 AND code = coalesce(%(code)s, code) AND refused_at <= coalesce(%(until)s, refused_at)
 
+-- name: count_selected_rows
+SELECT count(*) FROM webhook_source_refusals WHERE {is_selected_open_refusal}
+
 -- name: retry_refused_rows
 UPDATE webhook_source_refusals SET state = 'retrying'
  WHERE id = ANY (ARRAY(SELECT id FROM webhook_source_refusals
