@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from fencepost.health.diagnosis import DOWN_NOTE, HealthDiagnosis
+from fencepost.health.diagnosis import DOWN_OR_RESTING_NOTE, HealthDiagnosis
 from fencepost.models import Subscription, Tenant
 
 
@@ -25,6 +25,6 @@ def with_health_and_problems(
         f"{each.detail} ({each.reason.advice_for_operator})" for each in diagnosis.problems
     )
     if diagnosis.is_down:
-        problems += f". {DOWN_NOTE}"
+        problems += f". {DOWN_OR_RESTING_NOTE}"
     health = "off" if diagnosis.is_turned_off else diagnosis.health
     return {**facts, "state": None, "health": health, "problems": problems or None}

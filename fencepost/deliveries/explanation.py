@@ -263,7 +263,8 @@ def _explain_next_attempt(
         )
     if delivery.last_request_at:
         return (
-            "It waits for the endpoint, which is down, and follows by itself once a probe succeeds."
+            "It waits for the endpoint, which is down or has asked us to wait. It follows by"
+            " itself once a probe succeeds or that time is over."
             f" Otherwise it gets a last request at {format_timestamp(delivery.last_request_at)}"
             f"{_no_worker_caveat(context)}."
         ), None

@@ -611,7 +611,7 @@ WORDING_BY_WAIT: Final[Mapping[str, WaitWording]] = {
         "its subscription to be resumed", "paused", of_tenant="its tenant to be resumed"
     ),
     "endpoint": WaitWording(
-        "the endpoint to come back", "waiting for the endpoint", is_deferral=True
+        "the endpoint to accept requests", "waiting for the endpoint", is_deferral=True
     ),
     "hold": WaitWording("a hold to be released", "on hold", is_deferral=True),
 }

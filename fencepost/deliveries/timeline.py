@@ -32,7 +32,7 @@ class WaitReason(StrEnum):
     RATE = "rate"  # the rate limit was reached
     ORDER = "order"  # an older delivery of an ordered subscription had to finish first
     PAUSED = "paused"  # the subscription or its tenant was paused
-    ENDPOINT = "endpoint"  # the endpoint was down
+    ENDPOINT = "endpoint"  # the endpoint was down, or had asked us to wait
     HOLD = "hold"  # its event type was on hold
 
 

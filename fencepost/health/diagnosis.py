@@ -22,7 +22,7 @@ from fencepost.deliveries.reasons import (
 from fencepost.events import TENANT_WILDCARD
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, HealthStatus
 from fencepost.models import Tenant
-from fencepost.text import tenant_label
+from fencepost.text import format_utc_minute, tenant_label
 
 WAIT_PROBLEM_THRESHOLD: Final = timedelta(minutes=1)
 """A wait that ends by itself counts as a problem only after this long."""
@@ -32,6 +32,8 @@ DOWN_NOTE: Final = (
     " Once one arrives, the rest follow by themselves. Each waits for up to three days."
 )
 """What pages, commands and mail say about a down endpoint."""
+DOWN_OR_RESTING_NOTE: Final = DOWN_NOTE.replace("is down", "is down or has asked us to wait")
+"""The same for a diagnosis, which does not tell an outage from a long ``Retry-After``."""
 
 _HEALTH_RANK_WORST_FIRST: Final = {health: rank for rank, health in enumerate(HealthStatus)}
 
@@ -45,16 +47,21 @@ class Problem:
     message: str | None = None
     example_id: UUID | None = None
     status: int | None = None  # of the latest failure
+    last_seen_at: datetime | None = None  # if that is so long ago that it may be over
 
     @property
     def reason_with_status(self) -> str:
         """Its reason, or the status that says the same more exactly."""
-        is_by_status = self.status and self.reason.code in {"http_4xx", "http_5xx"}
-        return f"the endpoint answers {self.status}" if is_by_status else self.reason.detail
+        if not (self.status and self.reason.code in {"http_4xx", "http_5xx"}):
+            return self.reason.detail
+        return f"the endpoint {'answered' if self.last_seen_at else 'answers'} {self.status}"
 
     @property
     def detail(self) -> str:
         """A description of the problem, in lower case and without a final period."""
+        if self.last_seen_at:
+            when = format_utc_minute(self.last_seen_at)
+            return f"{self.reason_with_status} (last seen {when}, and not known since)"
         return f"{self.reason.detail}: {self.message}" if self.message else self.reason.detail
 
 
@@ -64,6 +71,7 @@ class IncidentSummary(NamedTuple):
     Attributes:
         incident_id: None until the failures are enough to open an incident.
         since: the time of the first failure, while the incident is open.
+        last_seen_at: the time of the latest failure, if that is over an hour ago.
     """
 
     health: str
@@ -76,13 +84,15 @@ class IncidentSummary(NamedTuple):
     dead: int
     status: int | None = None
     whose: Whose = Whose.THEIRS
+    last_seen_at: datetime | None = None
 
     @property
     def cause_as_problem(self) -> Problem:
         """The cause of the failures, or just "failed" if the endpoint is recovering."""
         if self.health == HealthStatus.RECOVERING:
             return Problem(REASON_BY_CODE["failed"])
-        return Problem(reason_for_code(self.cause), self.since, None, self.example_id, self.status)
+        reason = reason_for_code(self.cause)
+        return Problem(reason, self.since, None, self.example_id, self.status, self.last_seen_at)
 
 
 class SubscriptionHealthFacts(NamedTuple):

@@ -30,7 +30,7 @@ SELECT s.id, s.name, s.tenant, n.name,
 -- Skips paused subscriptions, and those that list_possibly_delayed_subscriptions returned as possibly delayed.
 SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id,
        i.health, i.cause, i.status, i.whose, i.began_at, i.opened_at,
-       i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
+       i.recovered_at, i.last_failure_id, i.last_failure_at, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
  WHERE {is_incident_unhealthy} AND {is_active}
@@ -59,7 +59,8 @@ UNION ALL
 -- name: incident_health_columns
 i.health, CASE WHEN i.opened_at IS NOT NULL THEN i.id END, i.cause,
 CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END,
-i.last_failure_id, i.failed, i.delivered, i.dead, i.status, i.whose
+i.last_failure_id, i.failed, i.delivered, i.dead, i.status, i.whose,
+CASE WHEN i.last_failure_at < (SELECT fencepost_now() - interval '1 hour') THEN i.last_failure_at END
 
 -- name: is_incident_unhealthy
 (i.closed_at IS NULL OR i.settled_at IS NULL) AND i.health <> 'healthy'
