@@ -59,6 +59,7 @@ _LABEL_BY_PLACE: Final[Mapping[Place, str]] = {
     Place.PAUSED: "Paused",
     Place.DEAD: "Dead letters",
     Place.DISCARDED: "Discarded",
+    Place.FILTERED: "Filtered out",
     Place.ERASED: "Erased",
     Place.PASSED_BY: "Passed it by",
 }

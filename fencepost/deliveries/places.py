@@ -12,6 +12,7 @@ class Place(StrEnum):
     PAUSED = "held"
     DEAD = "dead"
     DISCARDED = "discarded"
+    FILTERED = "filtered"
     ERASED = "erased"
     PASSED_BY = "passed_by"
 

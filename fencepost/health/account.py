@@ -108,6 +108,7 @@ class Account:
     paused: int = 0
     dead: int = 0
     discarded: int = 0
+    filtered: int = 0
     erased: int = 0
     to_close: int = 0
     erased_waiting: int = 0

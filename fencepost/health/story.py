@@ -171,7 +171,8 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     if sub.removed_at:
         when = "" if incident.recovered_at else " while it failed"
         account = report.account.with_apart
-        lost = account.touched - account.arrived + account.later + account.later_erased
+        unwanted_or_arrived = account.filtered + account.arrived
+        lost = account.touched - unwanted_or_arrived + account.later + account.later_erased
         never_arrived = f"; {report.count_in_words(lost)} never arrived" if lost else ""
         return f"{name} was removed{when}{never_arrived}"
     if sub.tenant not in {incident.tenant, "*"}:

@@ -56,6 +56,7 @@ class IncidentAccount(TypedDict):
     held: NotRequired[Annotated[int, Meta(description="waiting for the end of a pause")]]
     dead: Annotated[int, Meta(description="in the dead letter queue")]
     discarded: Count
+    filtered: NotRequired[Annotated[int, Meta(description="waited, and were then filtered out")]]
     erased: NotRequired[Annotated[int, Meta(description="erased before they arrived")]]
     passed_by: NotRequired[Annotated[int, Meta(description="published while the endpoint was off")]]
     missing: NotRequired[Annotated[int, Meta(description="those that `send-missing` would send")]]

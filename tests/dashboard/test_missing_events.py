@@ -3,6 +3,7 @@
 The simulation searches for such cases at random. These are regression tests for known ones.
 """
 
+import html
 import re
 import threading
 import time
@@ -30,7 +31,7 @@ from fencepost.worker.worker import Worker
 from support import ROOT
 from support.commands import Commands, findings
 from support.dashboard import Api, portal_client
-from support.factories import fan_out, pass_time
+from support.factories import fan_out, pass_time, stop_time
 from support.judge import text_of
 from support.receiver import Answer, Receiver
 from support.transitions import acting_as, make_failing, track, tracker
@@ -440,6 +441,70 @@ def test_an_incident_is_settled_when_its_subscription_goes_to_a_tenant(api, reco
     incident = api.get(latest_incident(records))
     assert incident["stage"] == "settled"
     assert incident["summary"].endswith("was given to a tenant after it recovered")
+
+
+def test_an_event_that_an_incident_counted_stays_in_it(app, api, viewer, records, sub):
+    def check(expected):
+        assert api.get(url)["account"]["touched"] == expected
+        for client, root in ((viewer, ""), (customer, "/portal")):
+            page = client.get(root + url).text
+            tile = r'"account-touched">.*?class="value" href="([^"]*)">(\d+)'
+            link, shown = re.search(tile, page, re.DOTALL).groups()
+            listed = client.get(html.unescape(link), follow_redirects=True).text
+            rows = len(re.findall('<tr id="row-|data-testid="line"', listed))
+            assert (int(shown), rows) == (expected, expected)
+
+    def at(seconds):
+        stop_time(records.conn, start + timedelta(seconds=seconds))
+
+    customer = portal_client(app, records)
+    (older,) = records.deliveries(sub)
+    url = f"/incidents/{make_failing(records, sub)}"
+    start = records.value("SELECT fencepost_now()")
+    at(0)
+    unwanted, *waiting = records.deliveries(sub, 4)
+    records.send(records.deliveries(sub)[0], 200)  # nothing held it up
+    at(5)
+    check(6)
+    records.send(older, 200)
+    (behind,) = records.deliveries(sub)
+    at(70)
+    track(records.conn)
+    assert api.get(url)["recovered_at"]
+    check(7)
+    lease = records.claim(unwanted)
+    outcome = filtered_out_settlement(SimpleNamespace(lease=lease), "payload.total > 100")
+    record_lease_outcomes(records.conn, [outcome], worker_id=lease.worker_id)
+    for id_ in (*waiting, behind):
+        records.send(id_, 200)
+    check(7)
+    assert api.get(url)["account"]["filtered"] == 1
+
+
+def test_removing_says_how_much_it_gives_up(app, as_role, records, sub, environ, db_url):
+    records.dead(sub, 48)
+    records.deliveries(sub, 2)
+    path = f"/subscriptions/{sub}/confirm/remove"
+    assert "2 waiting deliveries and 48 dead letters" in as_role("admin").get(path).text
+    assert "and 48 failed deliveries" in portal_client(app, records).get(f"/portal{path}").text
+    event = str(records.value("SELECT event_id FROM webhook_deliveries WHERE dead_at IS NOT NULL"))
+    for command, loss in (
+        (("subscription", "remove", str(sub)), "2 waiting deliveries and 48 dead letters"),
+        (("tenant", "remove", "acme"), "1 subscription. This gives up 2 waiting deliveries and 48"),
+        (("event", "erase", event), "gives up 1 dead letter,"),
+    ):
+        assert loss in Commands(environ, db_url).run_quietly(*command, status=2).stderr
+
+
+def test_an_old_failure_is_not_told_as_todays(api, viewer, records, sub):
+    pass_time(records.conn, -87 * DAY)
+    make_failing(records, sub)
+    assert "answers with an error" in str(api.get(f"/subscriptions/{sub}"))
+    pass_time(records.conn, 0)
+    for page in (viewer.get("/overview").text, viewer.get("/tenants/acme").text):
+        assert "he endpoint answered 503" in page
+        assert "endpoint answers" not in page
+    assert "answered 503 (last seen" in str(api.get(f"/subscriptions/{sub}"))
 
 
 def test_filtered_out_delivery_is_not_shown_as_discarded(api, records, sub):

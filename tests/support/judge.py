@@ -28,7 +28,7 @@ TOLD_AFTER = 10 * MINUTE
 RELAPSE_WITHIN = 15 * MINUTE
 CALM_AFTER = 22 * MINUTE  # the time for a relapse, and that over which failures are counted
 
-_PLACES = ("arrived", "waiting", "held", "dead", "discarded", "erased", "passed_by")
+_PLACES = ("arrived", "waiting", "held", "dead", "discarded", "filtered", "erased", "passed_by")
 _NOTHING_AT_ALL = re.compile(r"[Nn]othing is missing")
 _REASSURANCE = re.compile(rf"{_NOTHING_AT_ALL.pattern}|No event was lost|outage lost nothing")
 _NUMBER = r"(\d+|an)(?: later)?(?: events?)?"
@@ -96,6 +96,7 @@ class Judge:
         self.incidents = {}  # by endpoint, newest first
         self._judged = Counter()  # how many of each list of messages
         self._told_deaths = Counter()  # by endpoint
+        self._affected = Counter()  # by incident, as last seen
 
     @property
     def _endpoints(self):
@@ -266,6 +267,12 @@ class Judge:
         self.check_banner(person, page)
         self._check_headline(endpoint, incident, text_of(page, "headline", "h1"))
         apart = self._count_apart(endpoint, incident)
+        if not (apart["touched"] or endpoint.removed_at):
+            is_aged = ledger.now - incident.began_at >= RETENTION
+            details = f"{self._affected[incident.id]} before {account}"
+            is_kept = account["touched"] >= self._affected[incident.id]
+            require(is_kept or is_aged, "a counted event stays in its incident", details)
+            self._affected[incident.id] = account["touched"]
         for name, url, count in _TILE.findall(page):
             most = account[name] - apart[name]
             may_have_died = account.get("erased", 0) if name in {"touched", "erased"} else 0
@@ -303,7 +310,7 @@ class Judge:
         for name in ("held", "dead"):
             require(account.get(name, 0) == len(ledger.at(endpoint, name)), name, details)
         waiting = len(ledger.at(endpoint, "waiting"))
-        least = len(ledger.late(endpoint)) if incident.recovered_at else waiting
+        least = len(ledger.late(endpoint))
         require(least <= account["waiting"] <= waiting, "waiting", details)
         passed = ledger.passed_by(endpoint, self.trouble_since(endpoint, incident))
         require(account.get("passed_by", 0) == len(passed), "passed by", details)

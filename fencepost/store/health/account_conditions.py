@@ -34,6 +34,7 @@ _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     Place.PAUSED: (_SQL.is_queued,),
     Place.DEAD: (_SQL.is_dead_letter,),
     Place.DISCARDED: (_SQL.was_discarded_in_incident,),
+    Place.FILTERED: (_SQL.was_discarded_in_incident,),
     Place.ERASED: (_SQL.is_queued, _SQL.is_dead_letter, _SQL.was_discarded_in_incident),
 }
 

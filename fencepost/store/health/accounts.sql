@@ -7,8 +7,8 @@
 -- In a fragment, d is a delivery and {sub} the id of its subscription. {i[column]} reads a column of the incident.
 
 -- name: delivery_place
--- NULL for a delivery that is in no account: a test, one that the filter left out, or a new one that has not failed.
-CASE WHEN d.dead_reason = 'filtered' THEN NULL
+-- NULL for a delivery that is in no account: a test, or a new one that nothing has held up.
+CASE WHEN d.dead_reason = 'filtered' THEN 'filtered'
      WHEN fencepost_is_test(d.event_type) AND (d.dead_at IS NULL OR d.discarded_at IS NOT NULL) THEN NULL
      WHEN d.current_state = 'DELIVERED' THEN 'arrived'
      -- Usually no event is erased, so checking that first saves the lookups.
@@ -27,16 +27,25 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
 (SELECT (s.state = 'paused' AND s.removed_at IS NULL) OR {has_paused_tenant}
    FROM webhook_subscriptions s WHERE s.id = {sub})
 
+-- name: was_held_up
+-- Whether a delivery has failed (a success has five trail rows), was deferred, or waited a second for its first request.
+-- Once true, this stays true. So a delivery that an incident counts while it waits is also counted when it has arrived.
+(d.seq > 5 OR d.deferred_for IS NOT NULL
+ OR coalesce(d.first_attempt_at, (SELECT fencepost_now())) >= d.created_at + interval '1 second')
+
 -- name: is_awaited_by_incident
--- Whether an incident waits for this unfinished delivery: it was created before the trouble ended, or was replayed.
--- A later retry does not count, or the incident of a busy endpoint would never be settled.
+-- Whether an incident waits for this unfinished delivery: it was held up before the trouble ended, or was replayed.
+-- A later one does not count, or the incident of a busy endpoint would never be settled.
 (d.lane = 1 OR d.replay_id IS NOT NULL
- OR d.created_at <= (SELECT max({trouble_of_u_ended_at}) FROM webhook_incidents u
-                      WHERE u.subscription_id = {sub} AND u.opened_at IS NOT NULL AND u.settled_at IS NULL))
+ OR {was_held_up}
+    AND d.created_at <= (SELECT max({trouble_of_u_ended_at}) FROM webhook_incidents u
+                          WHERE u.subscription_id = {sub} AND u.opened_at IS NOT NULL AND u.settled_at IS NULL))
 
 -- name: trouble_ended_at
--- When an incident's trouble ended. Failures after a recovery belong to it until it is closed.
-CASE WHEN {i[recovered_at]} IS NOT NULL THEN greatest({i[recovered_at]}, {i[last_failure_at]})
+-- When an incident's trouble ended. After a recovery, it lasts until the backlog is gone or the incident is closed.
+-- Failures belong to it until it is closed.
+CASE WHEN {i[recovered_at]} IS NOT NULL
+     THEN greatest({i[last_failure_at]}, least({i[settled_at]}, {i[closed_at]}, '9999-01-01'))
      WHEN {i[settled_at]} IS NOT NULL THEN {i[closed_at]} ELSE '9999-01-01' END
 
 -- name: history_ended_at
@@ -76,14 +85,20 @@ AND (d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND NOT ({was_d
 -- What was still missing when an incident was ended for good stays in its account, however late it is discarded.
 d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at >= {i[began_at]}
 AND (d.dead_at <= {history_ended_at} OR {includes_missing_deliveries})
+AND (d.dead_reason <> 'filtered' OR {was_filtered_out_late})
+
+-- name: was_filtered_out_late
+-- A filter runs just before the request, so an incident may have counted a delivery that it then leaves out.
+d.created_at <= {trouble_ended_at}
+AND (d.attempt_count > 0 OR d.deferred_for IS NOT NULL OR d.dead_at >= d.created_at + interval '1 second')
 
 -- name: was_delayed
--- The deliveries from an incident's oldest failed one to the end of its trouble.
--- Excludes those that arrived before the incident began.
--- Also excludes those that arrived promptly at the first attempt (five trail rows) without waiting for a resume.
-d.id >= {i[oldest_delivery_id]} AND d.id < fencepost_uuid7_floor({trouble_ended_at} + interval '1 millisecond')
+-- The finished deliveries that delivery_place counted, or would have, between an incident's start and its trouble's end.
+-- Those of the minute before it may still have been on their way, although they are older than any that failed.
+d.id >= least({i[oldest_delivery_id]}, fencepost_uuid7_floor({i[began_at]} - interval '1 minute'))
+AND d.id < fencepost_uuid7_floor({trouble_ended_at} + interval '1 millisecond')
 AND d.created_at <= {trouble_ended_at} AND d.updated_at >= {i[began_at]}
-AND (d.seq > 5 OR d.updated_at >= d.created_at + interval '1 minute'
+AND ({was_held_up} OR d.updated_at >= d.created_at + interval '1 minute'
      OR {i[resumed_at]} BETWEEN d.created_at AND d.updated_at) IS TRUE
 
 -- name: includes_missing_deliveries
@@ -106,7 +121,7 @@ d.id = ANY (ARRAY({ids}))
 -- name: deliveries_to_count_subquery
 (SELECT d.id, d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
         d.last_status, d.dead_reason, d.created_at, d.dead_at, d.discarded_at,
-        d.next_attempt_at, d.deferred_from, d.deferred_until
+        d.seq, d.first_attempt_at, d.next_attempt_at, d.deferred_for, d.deferred_from, d.deferred_until
    FROM webhook_deliveries d
   WHERE {condition}
     AND ({is_history} OR (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE)
@@ -134,6 +149,7 @@ SELECT o.id, c.*
               count(*) FILTER (WHERE d.place = 'held') AS paused,
               count(*) FILTER (WHERE d.place = 'dead') AS dead,
               count(*) FILTER (WHERE d.place = 'discarded') AS discarded,
+              count(*) FILTER (WHERE d.place = 'filtered') AS filtered,
               count(*) FILTER (WHERE d.place = 'erased') AS erased,
               count(*) FILTER (WHERE d.place = 'erased' AND d.discarded_at IS NULL) AS to_close,
               count(*) FILTER (WHERE d.place = 'erased' AND d.dead_at IS NULL) AS erased_waiting,

@@ -316,6 +316,7 @@ def test_the_navigation_counts_the_readers_open_incidents(app, viewer, records, 
 
 def test_each_count_by_type_and_cause_opens_exactly_its_rows(app, viewer, records, sub, incident):
     *refunds, silent, _untried = records.deliveries(sub, 5, event_type="refund.created")
+    pass_time(records.conn, 1)  # an untried delivery counts once it has waited
     for id_ in refunds:
         records.send(id_, 404)
     records.send_again(refunds[0])
