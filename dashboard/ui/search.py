@@ -285,7 +285,8 @@ def _split_words(text: str) -> list[str]:
 
 def _likeliest_references(words: Sequence[str]) -> list[str]:
     """Return the words that are most likely a reference: those with a digit, then the last."""
-    return sorted(words[::-1], key=lambda word: not any(map(str.isdigit, word)))[:_MAX_WORDS]
+    last_first = reversed(words)
+    return sorted(last_first, key=lambda word: not any(map(str.isdigit, word)))[:_MAX_WORDS]
 
 
 def _words_besides(words: Sequence[str], used: str) -> list[str]:
