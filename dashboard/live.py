@@ -343,7 +343,8 @@ def _read_watched_replays(conn: Connection, ids: frozenset[UUID]) -> _WatchedRow
         return {}
     # Watch the replay's outcome counters too, because they change later than the trail does.
     numbers = (Replay.requeued, Replay.skipped, Replay.delivered, Replay.failed, Replay.passed_on)
-    columns = (Replay.id, Replay.eligible, Replay.state.label("state"), *numbers)
+    outlook = (Replay.sending, Replay.paused_parts, Replay.waits_for, Replay.seconds_left)
+    columns = (Replay.id, Replay.eligible, Replay.state.label("state"), *numbers, *outlook)
     return {
         row.id: (
             tuple(row)[2:],

@@ -93,9 +93,10 @@ def draft_backfill(
 @blueprint.get("/replays/<replay_id>")
 @requires_role("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
-    """Get a replay, its progress and its largest subscriptions."""
+    """Get a replay, its progress, its subscriptions and why deliveries failed again."""
     replay = ops.bulk.get_action(ctx, Replay, parse_path_id(replay_id, "replay"))
-    return convert.detailed_replay_json(replay, ops.bulk.list_replay_parts(ctx, replay))
+    parts = ops.bulk.list_replay_parts(ctx, replay)
+    return convert.detailed_replay_json(replay, parts, ops.bulk.count_replay_failures(ctx, replay))
 
 
 @blueprint.post("/replays/<replay_id>/start")
@@ -120,7 +121,7 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 @requires_role("operator")
 @accepts_json_body()
 def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """Pause a replay. Deliveries that are already requeued are still sent."""
+    """Pause a replay. Sending stops within ten seconds, apart from open requests."""
     return _change_replay_state("pause", replay_id, body)
 
 
@@ -128,7 +129,7 @@ def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 @requires_role("operator")
 @accepts_json_body()
 def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """Resume a paused replay."""
+    """Resume a paused replay, or the subscriptions for which it has paused itself."""
     return _change_replay_state("resume", replay_id, body)
 
 
@@ -136,7 +137,7 @@ def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 @requires_role("operator")
 @accepts_json_body()
 def cancel_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    """Cancel a replay or its draft."""
+    """Cancel a replay or its draft. What it has not sent stays as it was."""
     return _change_replay_state("cancel", replay_id, body)
 
 

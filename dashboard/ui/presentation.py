@@ -149,11 +149,6 @@ def format_count(number: int) -> str:
     return f"{number:,}"
 
 
-def format_estimated_duration(seconds: float) -> str:
-    """Format an estimated duration: ``about 40 s``."""
-    return f"about {_format_in_largest_unit(max(1.0, seconds))}"
-
-
 def _format_in_largest_unit(seconds: float) -> str:
     if seconds < _MINUTE_SECONDS:
         return f"{seconds // 1:.0f} s"

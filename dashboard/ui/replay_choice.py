@@ -187,6 +187,6 @@ def _draft_unsent(scope: DeliveryFilter, timeout: str) -> Replay:
 
 
 def _draft_delivered(scope: DeliveryFilter, timeout: str) -> Replay:
-    """Count what arrived in the period, as the figure "Delivered" does: without tests or notices."""
+    """Count what arrived in the period, as the figure "Delivered" does: no tests or notices."""
     delivered = replace(scope, state=(State.DELIVERED,), counted="delivered", discarded=None)
     return ops.bulk.draft_replay(ctx, delivered, timeout=timeout)

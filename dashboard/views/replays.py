@@ -17,17 +17,20 @@ from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import bulk_pages, names, replay_choice, window
+from fencepost.dashboard.ui.event_log import load_log_template_context
 from fencepost.dashboard.ui.filters import read_bulk_action_scope, read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
 from fencepost.dashboard.ui.lacking import read_lacking
 from fencepost.dashboard.ui.layout import NavigationBarData
+from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import subscription_names_by_id
-from fencepost.dashboard.ui.presentation import format_estimated_duration
+from fencepost.dashboard.ui.replay_report import ReplayReport, describe_replay
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids, parse_time_bound
+from fencepost.deliveries.replay_progress import format_estimate
 from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import HealthStatus
-from fencepost.models import Delivery, Replay
+from fencepost.models import Replay
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.sending import bulk
 from fencepost.store.statistics.endpoints import read_failure_streaks
@@ -35,6 +38,7 @@ from fencepost.store.statistics.endpoints import read_failure_streaks
 blueprint = Blueprint("replays", __name__)
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 8
+_MAX_SHARES_SHOWN: Final = 5
 _PAGE_CURSOR_SCOPE: Final = "replays"
 _PORTAL_SKIP_REASON_LABELS: Final = {
     "discarded": "cancelled",
@@ -77,6 +81,8 @@ def _read_list_context() -> dict[str, Any]:
     )
     return {
         "rows": page.rows,
+        "sentences": {row.id: describe_replay(row) for row in page.rows},
+        "shares": ops.bulk.list_shares_of_operators_replays(ctx, limit=_MAX_SHARES_SHOWN),
         "words": {row.id: bulk_pages.describe_covered_deliveries(row) for row in page.rows},
         "next": cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
         "prev": cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
@@ -162,9 +168,8 @@ def show(replay_id: str) -> Response:
 def progress(replay_id: str) -> Response:
     """Refresh a bulk replay's progress."""
     replay = bulk_pages.find_bulk_action(Replay, replay_id)
-    failures = _read_first_replay_failures(replay)
-    version = (replay, [(each.id, each.current_state, each.last_status) for each in failures])
-    context = _replay_progress_context(replay, failures)
+    context = _replay_progress_context(replay)
+    version = context["report"].version
     return render_block_or_304("replays/show.html", "progress", version=version, **context)
 
 
@@ -174,7 +179,7 @@ def progress(replay_id: str) -> Response:
 def running_banner() -> Response:
     """Refresh the banner of running replays."""
     nav = NavigationBarData()
-    version = [(row.id, row.state, row.requeued, row.skipped) for row in nav.running_replays]
+    version = [(row, describe_replay(row)) for row in nav.running_replays]
     return render_block_or_304("layout.html", "running", version=version, nav=nav, refreshed=True)
 
 
@@ -184,7 +189,7 @@ def estimate_duration(replay_id: str) -> Response:
     """Estimate how long a drafted replay would take at the rate that the user is typing."""
     choice = replay_choice.read_choice(bulk_pages.find_bulk_action(Replay, replay_id))
     try:
-        text = describe_requeue_duration(
+        text = _describe_duration(
             sum(ops.bulk.summarize_replay_parts(ctx, each).largest for each in choice.chosen),
             bulk.validate_replay_rate(_parse_rate_per_second(request.args.get("rate", ""))),
         )
@@ -248,11 +253,11 @@ def _render_replay_page(
     replay: Replay, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
     if replay.state != "DRAFT":
-        return render_page_or_fragment(
-            "replays/show.html",
-            status=status,
-            **_replay_progress_context(replay, _read_first_replay_failures(replay)),
-        )
+        context = _replay_progress_context(replay)
+        if is_portal_request():
+            log = LogFilter(DeliveryFilter(replay=replay.id))
+            context |= load_log_template_context(log, is_short=True)
+        return render_page_or_fragment("replays/show.html", status=status, **context)
     choice = replay_choice.read_choice(replay)
     summaries = [ops.bulk.summarize_replay_parts(ctx, each) for each in choice.chosen]
     counts = Counter[UUID]()
@@ -268,15 +273,10 @@ def _render_replay_page(
     failing = {id_ for id_, each in streaks.items() if each.failing_since}
     failing |= {id_ for id_, each in healths.items() if each.health is HealthStatus.FAILING}
     paused = {id_ for id_, each in healths.items() if each.health is HealthStatus.PAUSED}
-    ordered = set()
-    if len(choice.chosen) > 1:
-        ordered = {
-            id_ for id_ in names if get_subscription(ctx.conn, id_, with_removed=True).ordered
-        }
     estimate = ""
     if not request.form.get("rate"):
         largest = sum(each.largest for each in summaries)
-        estimate = describe_requeue_duration(largest, replay.rate_per_second)
+        estimate = _describe_duration(largest, replay.rate_per_second)
     return bulk_pages.render_draft_confirmation(
         choice,
         faults=faults,
@@ -287,7 +287,6 @@ def _render_replay_page(
         parts={names.get(id_, id_): n for id_, n in counts.most_common(_MAX_SUBSCRIPTIONS_SHOWN)},
         paused=sorted(names[id_] for id_ in paused),
         failing=sorted(names[id_] for id_ in failing - paused),
-        ordered=sorted(names[id_] for id_ in ordered - paused),
         may_be_filtered=any(map(_is_filtered_backfill, choice.chosen)),
         estimate=estimate,
         read_lacking=partial(read_lacking, replay) if choice.is_of_endpoints else None,
@@ -327,22 +326,12 @@ def _describe_skip_reasons(not_eligible: Mapping[str, int]) -> str:
     )
 
 
-def _replay_progress_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
+def _replay_progress_context(replay: Replay) -> dict[str, Any]:
     return {
         "replay": replay,
-        "is_backfill": bulk.MISSED_SINCE_FILTER_KEY in replay.filter,
+        "report": ReplayReport(replay),
         "scope_in_words": bulk_pages.describe_covered_deliveries(replay),
-        "failures": failures,
-        "left": _estimate_time_left(replay),
     }
-
-
-def _read_first_replay_failures(replay: Replay) -> Sequence[Delivery]:
-    """Load the first deliveries that failed in a replay, in their current state."""
-    if not replay.first_failures:
-        return []
-    found = ops.deliveries.reload_and_match_filter(ctx, DeliveryFilter(), replay.first_failures)
-    return [row for row, _ in found]
 
 
 def _parse_rate_per_second(text: str) -> float | None:
@@ -354,23 +343,8 @@ def _parse_rate_per_second(text: str) -> float | None:
         raise InvalidInputError("rate_per_second", "The rate must be a number.") from None
 
 
-def describe_requeue_duration(largest_count: int, rate: float | None) -> str:
-    """Estimate the requeueing time from the largest subscription's count and the rate limit."""
+def _describe_duration(largest_count: int, rate: float | None) -> str:
+    """Estimate how long a replay takes from the largest subscription's count and the rate limit."""
     if rate is None:
-        return "requeued immediately, sent as fast as receivers respond"
-    return format_estimated_duration(largest_count / rate)
-
-
-def _estimate_time_left(replay: Replay) -> str | None:
-    """Estimate the remaining requeueing time, if possible."""
-    if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining:
-        return None
-    if replay.rate_per_second is not None:
-        longest = ops.bulk.summarize_replay_parts(ctx, replay).longest
-        return format_estimated_duration(longest / replay.rate_per_second)
-    done = replay.requeued + replay.skipped
-    if replay.state == "PAUSED" or replay.started_at is None or not done:
-        return None
-    return format_estimated_duration(
-        (g.now - replay.started_at).total_seconds() * replay.remaining / done
-    )
+        return "Each endpoint gets them as fast as it answers."
+    return f"It takes about {format_estimate(largest_count / rate)}, if each endpoint keeps up."

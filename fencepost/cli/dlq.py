@@ -18,11 +18,10 @@ from fencepost.cli.filtering import (
     pagination_options,
     print_deliveries,
 )
-from fencepost.cli.replay import explain_auto_pause
+from fencepost.cli.replay import follow_replay
 from fencepost.cli.root import CommandWithExamples, GroupWithExamples
 from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
-    ProgressCallback,
     combine_options,
     json_option,
     print_json,
@@ -157,8 +156,8 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
     """Send all matching dead letters again.
 
     Shows the count and asks you to type it to confirm. Each delivery gets a full set of attempts;
-    discarded ones are skipped. Workers run the replay, so it continues if you interrupt this
-    command.
+    discarded ones are skipped. Shows the progress until each has had an attempt, or the replay is
+    paused or only waits. Workers run the replay, so it continues if you interrupt this command.
     """
     with open_session() as db:
         scope = _dead_letter_filter(db, options, is_strict=True)
@@ -209,7 +208,7 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
     """Send a subscription the events that it missed.
 
     These are the retained events that it would get today but has no delivery for. Shows the count
-    and asks you to type it to confirm. Workers run it as a replay.
+    and asks you to type it to confirm. Workers run it as a replay, whose progress is shown.
     """
     with open_session() as db:
         since = parse_time_bound("from", options["since"])
@@ -232,7 +231,8 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
 
 def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -> None:
     if action.state != "DRAFT":
-        action = _show_replay_progress(db, action)
+        with _explaining_ctrl_c(action):
+            action = _raise_if_action_failed(follow_replay(db, action))
     for hold in ops.holds.list_standing_holds(db):
         print_to_stderr(f"Sending of {hold.subject} is on hold. Such events wait for its release.")
     if as_json:
@@ -267,11 +267,10 @@ def _describe_dlq_match_count(draft: BulkAction) -> str:
 
 
 @contextmanager
-def _show_bulk_action_progress(action: BulkAction, label: str) -> Iterator[ProgressCallback]:
-    """Show progress. Ctrl-C does not stop the bulk action, so explain how to cancel it."""
+def _explaining_ctrl_c(action: BulkAction) -> Iterator[None]:
+    """Ctrl-C does not stop the bulk action, so explain how to cancel it."""
     try:
-        with show_progress(label, action.eligible) as show:
-            yield show
+        yield
     except KeyboardInterrupt:
         if isinstance(action, Replay):
             cancel_hint = f"run: fencepost replay cancel {action.id}"
@@ -300,34 +299,6 @@ def _describe_replay_draft(draft: Replay) -> str:
         f", {not_eligible} of them cannot be sent again: {skip_reasons}" if not_eligible else ""
     )
     return f"{_describe_dlq_match_count(draft)}{skipped_note}."
-
-
-def _show_replay_progress(db: Session, started: Replay) -> Replay:
-    """Show progress until the replay ends. Return early if no worker is running."""
-    sleeper = threading.Event()
-    last_state = started.state
-    with _show_bulk_action_progress(
-        started, f"Queuing{_word_again_unless_backfill(started)}"
-    ) as show:
-        while True:
-            action = ops.bulk.get_action(db, Replay, started.id)
-            if action.state not in ("RUNNING", "PAUSED"):
-                break
-            show(action.requeued + action.skipped)
-            if action.paused_reason is not None:
-                raise ConflictError(explain_auto_pause(action))
-            if action.state != last_state:
-                last_state = action.state
-                verb = "paused" if last_state == "PAUSED" else "resumed"
-                print_to_stderr(f"Replay {action.id} was {verb}.")
-            if ops.bulk.is_replay_awaiting_worker(db, action):
-                print_to_stderr(
-                    f"No worker is alive: replay {action.id} will continue when one starts."
-                )
-                break
-            sleeper.wait(_PROGRESS_POLL_SECONDS)
-        show(action.requeued + action.skipped)
-    return _raise_if_action_failed(action)
 
 
 def _raise_if_action_failed[BulkActionT: BulkAction](action: BulkActionT) -> BulkActionT:
@@ -401,7 +372,7 @@ def _run_discard_to_end(db: Session, started: Discard) -> Discard:
 
     action = started
     sleeper = threading.Event()
-    with _show_bulk_action_progress(started, "Discarding") as show:
+    with _explaining_ctrl_c(started), show_progress("Discarding", started.eligible) as show:
         while action.state == "RUNNING":
             before = action, ops.bulk.read_unsent_counts(db, action)
             action = ops.bulk.run_discard_batch(db, action)

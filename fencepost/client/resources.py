@@ -31,7 +31,7 @@ type ResourceId = UUID | str
 type TimeRangeBound = datetime | timedelta | str | None
 """One end of a time range: a time, a duration before now, or a string in the API's format."""
 
-_FINISHED_REPLAY_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
+_RESTING_REPLAY_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED", "PAUSED"})
 _REPLAY_POLL_INTERVAL_SECONDS: Final = 0.5
 
 
@@ -243,7 +243,7 @@ class Replays(_ApiResourceBase):
         return self._api.get(shapes.DetailedReplay, "replays", replay_id)
 
     def pause(self, replay_id: ResourceId) -> shapes.Replay:
-        """Pause requeueing."""
+        """Pause a replay. Sending stops within ten seconds, apart from open requests."""
         return self._api.post(shapes.Replay, "replays", replay_id, "pause")
 
     def resume(self, replay_id: ResourceId) -> shapes.Replay:
@@ -263,13 +263,18 @@ class Replays(_ApiResourceBase):
         )
 
     def wait(self, replay_id: ResourceId, *, timeout: float) -> shapes.DetailedReplay:
-        """Wait for a replay to finish, or raise ``TimeoutError`` after ``timeout`` seconds."""
+        """Wait until a replay has ended, is paused or only waits: see ``state`` and ``waits_for``.
+
+        Raises ``TimeoutError`` after ``timeout`` seconds.
+        """
         deadline = time.monotonic() + timeout
-        while (replay := self.get(replay_id))["state"] not in _FINISHED_REPLAY_STATES:
+        while True:
+            replay = self.get(replay_id)
+            if replay["state"] in _RESTING_REPLAY_STATES or replay["waits_for"]:
+                return replay
             if time.monotonic() > deadline:
                 raise TimeoutError(f"replay {replay_id} is {replay['state']} after {timeout:g} s")
             threading.Event().wait(_REPLAY_POLL_INTERVAL_SECONDS)
-        return replay
 
     def draft_backfill(
         self,

@@ -14,22 +14,25 @@ from psycopg import Connection
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import EVERYTHING
 from fencepost.deliveries.pagination import KeysetPosition, Page
+from fencepost.deliveries.replay_progress import ReplayFailureCause
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, UnsentPreview, UnsentScope, describe_outside
-from fencepost.errors import DatabaseUnavailableError, ForbiddenError
-from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProgress
+from fencepost.errors import DatabaseUnavailableError, ForbiddenError, NotFoundError
+from fencepost.models import BulkAction, Delivery, Discard, Replay, SubscriptionReplayProgress
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, OperationContext
 from fencepost.operations.sources import count_unsent_rows
 from fencepost.store.configuration.typos import find_typos, list_known_types
+from fencepost.store.history.deliveries import reload_and_match_deliveries
 from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import resolve_relative_times
 from fencepost.store.rows import read_database_time
-from fencepost.store.sending import backfills, bulk, discards, replays, unsent
+from fencepost.store.sending import backfills, bulk, discards, replay_reports, replays, unsent
 
 DRAFT_STATEMENT_TIMEOUT: Final = "5 s"
 # The statement timeout for drafting a backfill, or a replay of everything that failed since a given
 # time, and for redrafting. It is shorter than the 15 s that the dashboard's dialog waits.
 SLOW_DRAFT_STATEMENT_TIMEOUT: Final = "12 s"
+_REPORT_TIMEOUT: Final = "1 s"  # for a count that a page can do without
 _POLL_SECONDS: Final = 0.1
 
 
@@ -65,7 +68,7 @@ def list_running_actions[BulkActionT: BulkAction](
 def list_replay_parts(
     ctx: OperationContext, replay: Replay, *, limit: int = replays.MAX_REPLAY_PARTS_LISTED
 ) -> Sequence[SubscriptionReplayProgress]:
-    """List a replay's parts, largest first."""
+    """List a replay's parts, those that need attention first."""
     return replays.list_replay_parts(ctx.conn, replay.id, limit=limit)
 
 
@@ -108,10 +111,51 @@ def count_to_confirm(ctx: OperationContext, draft: BulkAction) -> int:
     return draft.eligible + (counts.events if counts else 0)
 
 
-def is_replay_awaiting_worker(ctx: OperationContext, replay: Replay) -> bool:
-    """Return whether a replay is waiting for a worker to start it."""
-    is_unfinished = replay.state in {"RUNNING", "PAUSED"}
-    return is_unfinished and not replay.requeued and not is_any_worker_alive(ctx.conn)
+def has_worker(ctx: OperationContext) -> bool:
+    """Return whether a worker is alive. Without one, no replay goes on."""
+    return is_any_worker_alive(ctx.conn)
+
+
+def count_replay_failures(
+    ctx: OperationContext, replay: Replay
+) -> Sequence[ReplayFailureCause] | None:
+    """Group what failed again by its cause. Return None if that is too slow."""
+    if not replay.progress.failed_again:
+        return []
+    with suppress(DatabaseUnavailableError), ctx.transaction(timeout=_REPORT_TIMEOUT) as conn:
+        return replay_reports.count_failure_causes(conn, replay.id)
+    return None
+
+
+def list_latest_replayed(ctx: OperationContext, replay: Replay, *, limit: int) -> list[Delivery]:
+    """List the deliveries that a replay has tried last."""
+    ids = replay_reports.list_latest_delivery_ids(ctx.conn, replay.id, limit)
+    return [row for row, _ in reload_and_match_deliveries(ctx.conn, DeliveryFilter(), ids)]
+
+
+def list_shares_of_operators_replays(
+    ctx: OperationContext, *, limit: int
+) -> Sequence[replay_reports.ShareOfReplay] | None:
+    """List what operators' replays have sent the caller's tenant. None if that is too slow."""
+    if ctx.caller.tenant is None:
+        return []
+    with suppress(DatabaseUnavailableError), ctx.transaction(timeout=_REPORT_TIMEOUT) as conn:
+        return replay_reports.list_shares_of_operators_replays(conn, limit)
+    return None
+
+
+def count_rest_of_replay(ctx: OperationContext, replay: Replay) -> int | None:
+    """Count what ``draft_rest_of_replay`` would find now. Return None if that is too slow."""
+    try:
+        with (
+            ctx.transaction(timeout=_REPORT_TIMEOUT) as conn,
+            conn.transaction(force_rollback=True),
+        ):
+            return replays.redraft_replay(conn, replay.id, actor=ctx.caller.name).eligible
+    except NotFoundError:  # a backfill's subscription was removed
+        return 0
+    except DatabaseUnavailableError:
+        return None
 
 
 # Drafting

@@ -136,12 +136,46 @@ class Discard(Bulk, WithUnsent):
     discarded: Count
 
 
+type ReplayWait = Annotated[
+    Literal["endpoint", "hold", "retry"] | None,
+    Meta(
+        description="why nothing can be sent for now: a paused endpoint, a hold, or an ordered"
+        " subscription's retry of an earlier event"
+    ),
+]
+
+
+class ReplayProgress(TypedDict):
+    """Where a replay's deliveries are. The counts add up to `eligible`."""
+
+    arrived: Annotated[int, Meta(description="accepted by their endpoint")]
+    failed_again: Annotated[int, Meta(description="dead letters again, or waiting for a retry")]
+    in_flight: Annotated[int, Meta(description="being sent, or about to be")]
+    not_started: Annotated[int, Meta(description="still as they were")]
+    skipped: Annotated[int, Meta(description="changed since the draft, taken over or filtered out")]
+
+
+type Progress = Annotated[ReplayProgress, Meta(description="the figures that its page shows")]
+
+
 class ReplayPart(TypedDict):
     """A bulk replay's counts for one subscription."""
 
     subscription_id: Id
     eligible: Count
     requeued: Count
+    progress: Progress
+    paused_reason: str | None
+    waits_for: ReplayWait
+
+
+class ReplayFailure(TypedDict):
+    """The deliveries that failed again for one cause."""
+
+    status: Annotated[int | None, Meta(description="the HTTP status, if there was a response")]
+    error: Annotated[str | None, Meta(description="the class of error, if there was none")]
+    dead: Annotated[int, Meta(description="dead letters")]
+    retrying: Annotated[int, Meta(description="deliveries that wait for a retry")]
 
 
 class Replay(Bulk):
@@ -158,9 +192,18 @@ class Replay(Bulk):
     in_flight: Count
     first_failures: Annotated[list[Id], Meta(description="deliveries that failed again")]
     paused_reason: str | None
+    progress: Progress
+    paused_parts: Annotated[int, Meta(description="subscriptions for which it has paused itself")]
+    waits_for: ReplayWait
+    seconds_left: Annotated[float | None, Meta(description="an estimate, if it has evidence")]
 
 
 class DetailedReplay(Replay):
-    """A bulk replay, with counts for its largest subscriptions."""
+    """A bulk replay, with its failures' causes and counts for some of its subscriptions."""
 
-    subscriptions: list[ReplayPart]
+    subscriptions: Annotated[
+        list[ReplayPart], Meta(description="up to 20, those that need attention first")
+    ]
+    failures: Annotated[
+        list[ReplayFailure] | None, Meta(description="by cause; null if counting took too long")
+    ]

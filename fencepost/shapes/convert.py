@@ -18,6 +18,7 @@ from fencepost.catalogue.entries import EventTypeWithUsage
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.holds import Hold, HoldEffect
+from fencepost.deliveries.replay_progress import ReplayFailureCause
 from fencepost.deliveries.timeline import Timeline
 from fencepost.deliveries.unsent import UnsentCounts
 from fencepost.expressions.sandbox import TransformedBody
@@ -198,16 +199,23 @@ def dead_letter_groups_json(groups: DeadGroups) -> shapes.DeadGroups:
 
 
 def bulk_replay_json(replay: models.Replay) -> shapes.Replay:
-    """Convert a bulk replay."""
-    return json_from_attributes(shapes.Replay, replay)
+    """Convert a bulk replay. Only one that runs has an estimate, or waits."""
+    outlook = {} if replay.state == "RUNNING" else {"seconds_left": None, "waits_for": None}
+    return json_from_attributes(shapes.Replay, replay, **outlook)
 
 
 def detailed_replay_json(
-    replay: models.Replay, parts: Iterable[models.SubscriptionReplayProgress]
+    replay: models.Replay,
+    parts: Iterable[models.SubscriptionReplayProgress],
+    causes: Iterable[ReplayFailureCause] | None = (),
 ) -> shapes.DetailedReplay:
-    """Convert a bulk replay with its counts per subscription."""
-    subscriptions = [json_from_attributes(shapes.ReplayPart, part) for part in parts]
-    return {**bulk_replay_json(replay), "subscriptions": subscriptions}
+    """Convert a bulk replay with its counts per subscription and per cause of failure."""
+    ended = {"paused_reason": None, "waits_for": None} if replay.finished_at else {}
+    subscriptions = [json_from_attributes(shapes.ReplayPart, part, **ended) for part in parts]
+    failures = None
+    if causes is not None:
+        failures = [json_from_attributes(shapes.ReplayFailure, cause) for cause in causes]
+    return {**bulk_replay_json(replay), "subscriptions": subscriptions, "failures": failures}
 
 
 def bulk_discard_json(

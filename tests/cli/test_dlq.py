@@ -127,7 +127,7 @@ def test_without_a_worker_the_replay_waits_and_says_so(
 
 
 @pytest.mark.parametrize(
-    ("action", "step"), [("replay", "is_replay_awaiting_worker"), ("discard", "run_discard_batch")]
+    ("action", "step"), [("replay", "has_worker"), ("discard", "run_discard_batch")]
 )
 def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     fencepost, records, monkeypatch, action, step
@@ -141,25 +141,49 @@ def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     assert ways[action] in said
 
 
-def test_replay_command_reports_a_concurrent_pause_resume_and_cancel(
-    fencepost, records, monkeypatch
+@pytest.mark.parametrize(
+    ("change", "state", "says"),
+    [
+        ("state = 'PAUSED'", "PAUSED", "the rest is paused"),
+        ("state = 'CANCELLED'", "CANCELLED", "2 were not sent"),
+        ("waits_for = 'endpoint'", "RUNNING", "the rest waits for a paused endpoint"),
+    ],
+)
+def test_replay_command_returns_once_nothing_more_is_sent(
+    fencepost, records, monkeypatch, change, state, says
 ):
-    def meanwhile(db, action):
-        operations.bulk.change_action_state(db, type(action), action.id, next(verbs))
+    def meanwhile(_):
+        records.conn.execute(f"UPDATE webhook_replays SET {change}")
+        return True
 
-    verbs = iter(["pause", "resume", "cancel"])
     records.dead(records.subscription().id, 2)
-    monkeypatch.setattr(operations.bulk, "is_replay_awaiting_worker", meanwhile)
+    monkeypatch.setattr(operations.bulk, "has_worker", meanwhile)
     done = fencepost.run("dlq", "replay", "--yes")
-    assert done.stderr.index("was paused") < done.stderr.index("was resumed")
-    assert "CANCELLED, 0 queued again, 0 skipped, 2 not sent" in done.stdout
+    assert f"0 of 2 have arrived; {says}." in done.stderr
+    assert f"{state}, 0 queued again, 0 skipped, 2 " in done.stdout
+
+
+def test_replay_show_has_the_progress_the_subscriptions_and_the_causes(fencepost, records):
+    arrived, failed, _ = records.dead(records.subscription("shop").id, 3)
+    id_ = fencepost.json("dlq", "replay", "--yes")["id"]
+    records.beat()
+    records.requeue()
+    records.send(arrived, 200)
+    records.send(failed, 404)
+    records.count_outcomes()
+    shown = fencepost.run("replay", "show", id_).stdout
+    assert shown.startswith("1 of 3 has arrived, and 1 failed again")
+    assert re.search(r"shop +1 +1 +1 +0 +0 +Sending", shown)
+    assert re.search(r"404 +0 +1", shown)
+    assert shown.splitlines()[0].removesuffix(".") in fencepost.run("replay", "list").stdout
+    assert fencepost.json("replay", "show", id_)["failures"][0]["status"] == 404
 
 
 def test_a_replay_is_listed_paused_resumed_and_cancelled(fencepost, records):
     records.dead(records.subscription().id, 2)
     id_ = fencepost.json("dlq", "replay", "--yes", "--reason", "repaired")["id"]
     row = fencepost.run("replay", "list").stdout.splitlines()[1].split()
-    assert [*row[:4], row[-1]] == [id_, "RUNNING", "2", "0", "repaired"]
+    assert [*row[:4], row[8]] == [id_, "RUNNING", "2", "0", "repaired"]
     for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
         assert f"{state}, 2 not sent" in fencepost.run("replay", verb, id_).stdout
         assert fencepost.json("replay", "list")["data"][0]["state"] == state

@@ -2,12 +2,16 @@
 
 import re
 from collections.abc import Callable
+from html import unescape
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 from flask.testing import FlaskClient
 
+from fencepost.dashboard.ui import replay_report
 from fencepost.store.sending import discards
+from support.dashboard import Api, assert_nothing_internal, portal_client
 from support.factories import trail
 from support.records import Records
 
@@ -17,27 +21,100 @@ Post = Callable[..., Any]
 Draft = Callable[..., str]
 
 
-def test_replay_progress_counts_each_outcome_and_links_the_first_failures(
-    operator: FlaskClient, post: Post, draft: Draft, records: Records
-) -> None:
-    dead = records.dead(records.subscription().id, 4)
-    url = draft(operator)
-    post(operator, f"{url}/start", reason="repaired", confirm="4")
+def figures(page: str) -> dict[str, int]:
+    found = re.findall(r'data-testid="replay-([a-z-]+)">([\d,]+)<', page)
+    return {name: int(count.replace(",", "")) for name, count in found}
+
+
+def section(page: str, testid: str) -> str:
+    return page.split(f'data-testid="{testid}"')[1].split("</section>", maxsplit=1)[0]
+
+
+@pytest.mark.parametrize("root", ["", "/portal"])
+def test_a_replays_page_counts_each_outcome_and_each_cause_opens_its_list(
+    app, operator, post, records, root
+):
+    dead = records.dead(records.subscription(tenant="acme").id, 5)
+    client = portal_client(app, records) if root else operator
+    send = (lambda client, path, **form: client.post(path, data=form)) if root else post
+    url = urlsplit(send(client, f"{root}/replays/new", since="-1d").location).path
+    send(client, f"{url}/start", confirm="5")
+    records.beat()
     records.requeue()
-    records.send(dead[0], 200)
-    records.send(dead[1], 404)
-    records.send(dead[2], 503)
+    for id_, status in zip(dead, (200, 404, 404, 503), strict=False):
+        records.send(id_, status)
     records.count_outcomes()
-    page = operator.get(url).text
-    numbers = dict(re.findall(r'<b data-testid="replay-([a-z-]+)">(\d+)</b>', page))
-    assert numbers == {
-        "requeued": "4", "delivered": "1", "failed": "1", "in-flight": "2", "skipped": "0",
-        "remaining": "0",
-    }  # fmt: skip
-    failures = page.split('data-testid="replay-failures"')[1].split("</p>")[0]
-    assert re.findall(r'href="/deliveries/([^"]+)"', failures) == [str(dead[1]), str(dead[2])]
-    assert "404" in failures
-    assert "503" in failures
+    page = client.get(url).text
+    assert figures(page) == {"arrived": 1, "failed": 3, "in-flight": 1, "remaining": 0}
+    assert "1 of 5 has arrived, and 3 failed again" in page
+    links = re.findall(r'href="([^"]+)">(\d+)<', section(page, "replay-failures"))
+    assert [count for _, count in links] == ["2", "1"], "the one in flight has its old error"
+    for (href, _), wanted in zip(links, (dead[1:3], dead[3:4]), strict=True):
+        listed = client.get(unescape(href)).text
+        assert [id_ for id_ in dead if str(id_) in listed] == wanted
+    assert all(str(id_) in section(page, "replay-latest") for id_ in dead)
+    if root:
+        assert_nothing_internal(page)
+    else:
+        api = Api(app.test_client(), {"admin": records.token("admin")}).get(url)
+        assert list(api["progress"].values()) == [1, 3, 1, 0, 0]
+        assert api["subscriptions"][0]["progress"] == api["progress"]
+        causes = [(each["status"], each["dead"], each["retrying"]) for each in api["failures"]]
+        assert causes == [(404, 2, 0), (503, 0, 1)]
+
+
+def test_every_subscription_is_on_a_page_and_a_paused_one_comes_first(
+    operator, post, draft, records, monkeypatch
+):
+    monkeypatch.setattr(replay_report, "PARTS_PER_PAGE", 2)
+    subs = [records.subscription(f"shop{size}").id for size in (1, 2, 3)]
+    for size, sub in enumerate(subs, 1):
+        records.dead(sub, size)
+    url = draft(operator)
+    post(operator, f"{url}/start", confirm="6")
+    pause = "UPDATE webhook_replay_parts SET paused_reason = 'it broke' WHERE subscription_id = %s"
+    records.conn.execute(pause, subs[:1])
+    records.conn.execute("UPDATE webhook_replays SET paused_parts = 1")
+    first, last = (operator.get(f"{url}?page={page}").text for page in (1, 9))
+    assert re.findall(r'id="part-([^"]+)', first + last) == [str(subs[i]) for i in (0, 2, 1)]
+    assert "it broke" in section(first, "replay-subscriptions")
+    assert f"{url}/resume" in first
+    assert f"/_f{url}/progress?page=2" in last
+
+
+def test_a_customer_sees_only_their_own_deliveries_of_an_operators_replay(
+    app, operator, post, draft, records
+):
+    ours = records.dead(records.subscription(tenant="acme").id, 2)
+    theirs = records.dead(records.subscription(tenant="globex").id, 3)
+    url = draft(operator)
+    post(operator, f"{url}/start", reason="our bad deploy", confirm="5")
+    records.requeue()
+    for id_ in (ours[0], *theirs):
+        records.send(id_, 200)
+    customer = portal_client(app, records)
+    page = customer.get("/portal/replays").text
+    shares = section(page, "replay-shares")
+    assert re.findall(r">(\d+)</td>", shares) == ["1", "0", "1"]
+    assert "bad deploy" not in page
+    listed = customer.get(unescape(re.search(r'href="([^"]+)"', shares)[1])).text
+    assert [id_ for id_ in (*ours, *theirs) if str(id_) in listed] == ours
+    assert customer.get(f"/portal{url}").status_code == 404
+
+
+def test_a_cancelled_replay_offers_only_what_is_still_unsent(operator, post, draft, records):
+    first, *others = records.dead(records.subscription().id, 3)
+    url = draft(operator)
+    post(operator, f"{url}/start", confirm="3")
+    post(operator, f"{url}/cancel")
+    drafts = records.value("SELECT count(*) FROM webhook_replays")
+    assert "Replay the remaining 3" in operator.get(url).text
+    post(operator, f"/deliveries/{first}/replay", reason="by hand")
+    assert "Replay the remaining 2" in operator.get(url).text
+    for id_ in others:
+        records.discard(id_)
+    assert "replay-rest" not in operator.get(url).text
+    assert records.value("SELECT count(*) FROM webhook_replays") == drafts, "a look stores none"
 
 
 def test_automatically_paused_replay_shows_its_reason_on_every_page(
@@ -63,7 +140,7 @@ def test_automatically_paused_replay_shows_its_reason_on_every_page(
 def test_running_replays_bar_refreshes_and_hides_when_done(
     operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
-    records.dead(records.subscription().id, 1)
+    (dead,) = records.dead(records.subscription().id, 1)
     url = draft(operator)
     post(operator, f"{url}/start", reason="repaired", confirm="1")
     topic = f'data-topic="replay:{url.removeprefix("/replays/")}"'
@@ -72,6 +149,9 @@ def test_running_replays_bar_refreshes_and_hides_when_done(
     assert topic in region.text
     unchanged = {"If-None-Match": region.headers["ETag"]}
     assert operator.get("/_f/replays/running", headers=unchanged).status_code == 304
+    records.requeue()
+    records.send(dead, 200)
+    records.count_outcomes()
     records.requeue()
     assert operator.get("/_f/replays/running").text.strip().endswith("hidden></aside>")
     assert "running-replays" not in operator.get("/subscriptions").text
@@ -84,7 +164,8 @@ def test_a_replay_is_paused_resumed_and_cancelled(
     url = draft(operator)
     post(operator, f"{url}/start", reason="repaired", confirm="3", rate="0.5")
     for action, shown in (("pause", "Paused"), ("resume", "Running"), ("cancel", "Cancelled")):
-        assert post(operator, f"{url}/{action}").location == url
+        for _ in range(2):  # a double click
+            assert post(operator, f"{url}/{action}").location == url
         found = re.search(
             r'data-testid="replay-state">.*?</svg>(\w+)', operator.get(url).text, re.DOTALL
         )
@@ -92,7 +173,7 @@ def test_a_replay_is_paused_resumed_and_cancelled(
         assert found[1] == shown
     assert "opened this, 3 of" in operator.get(f"{url}/confirm/cancel").text
     assert post(operator, f"{url}/resume").status_code == 409
-    assert "3</b> left out" in operator.get(url).text
+    assert figures(operator.get(url).text)["remaining"] == 3
     region = operator.get(f"/_f{url}/progress")
     assert operator.get(f"/_f{url}/progress", headers={"If-None-Match": region.headers["ETag"]}
                         ).status_code == 304  # fmt: skip

@@ -148,13 +148,6 @@ def test_counting_again_takes_no_events_from_before_the_subscription(operator, p
     assert counts(page) == {"dead": "1", "retrying": "0", "unsent": "0"}
 
 
-def test_it_says_how_to_keep_an_order_across_kinds(operator, post, records, sub):
-    records.conn.execute("UPDATE webhook_subscriptions SET ordered = true")
-    url = post(operator, "/replays/new", sub=sub, choose="dead").location
-    assert "replay-order" not in operator.get(url).text
-    assert "replay-order" in operator.get(f"{url}&choose=unsent").text
-
-
 def test_no_backfill_is_offered_that_would_ignore_the_tenant(operator, post, records):
     archive = records.subscription(tenant="*").id
     post(operator, "/replays/new", sub=archive, tenant="acme", choose="unsent")

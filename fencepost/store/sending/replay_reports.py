@@ -1,0 +1,46 @@
+"""What a replay's deliveries say about it: why they failed, and which were sent last."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.rows import scalar_row
+
+from fencepost.deliveries.replay_progress import ReplayFailureCause
+from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_all
+
+_SQL = load_named_statements("sending/replay_reports.sql")
+
+_LOOKS_FOR_LATEST: Final = 2500
+
+
+@dataclass(frozen=True, slots=True)
+class ShareOfReplay:
+    """A tenant's deliveries that an operator's replay has sent again."""
+
+    id: UUID
+    started_at: datetime
+    arrived: int
+    dead: int
+    pending: int
+
+
+def count_failure_causes(conn: Connection[Any], replay_id: UUID) -> Sequence[ReplayFailureCause]:
+    """Group what failed again by its cause, the most frequent first."""
+    return fetch_all(conn, ReplayFailureCause, _SQL.count_failure_causes, {"id": replay_id})
+
+
+def list_latest_delivery_ids(conn: Connection[Any], replay_id: UUID, limit: int) -> list[UUID]:
+    """List the deliveries that a replay has tried last, followed by those that are queued."""
+    params = {"id": replay_id, "limit": limit, "looks": _LOOKS_FOR_LATEST}
+    with conn.cursor(row_factory=scalar_row) as cur:
+        return cur.execute(_SQL.list_latest_delivery_ids, params).fetchall()
+
+
+def list_shares_of_operators_replays(conn: Connection[Any], limit: int) -> Sequence[ShareOfReplay]:
+    """List a tenant's shares of the latest replays that are not their own."""
+    return fetch_all(conn, ShareOfReplay, _SQL.list_shares_of_operators_replays, {"limit": limit})

@@ -1,0 +1,49 @@
+-- What a replay's deliveries say about it. A delivery belongs to the replay that last requeued it.
+
+-- name: count_failure_causes
+-- A delivery keeps its old error until its attempt, so one that was only requeued is left out.
+SELECT d.last_status AS status,
+       CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, d.last_status) END AS error,
+       count(*) FILTER (WHERE d.current_state = 'DLQ') AS dead,
+       count(*) FILTER (WHERE d.current_state = 'RETRIED') AS retrying
+  FROM webhook_deliveries d
+ WHERE d.replay_id = %(id)s AND d.last_error IS NOT NULL AND d.dead_reason IS DISTINCT FROM 'filtered'
+   AND (d.current_state = 'DLQ'
+        OR d.current_state = 'RETRIED'
+           AND (SELECT a.state FROM webhook_delivery_attempts a
+                 WHERE a.delivery_id = d.id AND a.seq = d.seq - 1) <> 'REPLAYED')
+ GROUP BY 1, 2
+ ORDER BY count(*) DESC, 1, 2
+
+-- name: list_latest_delivery_ids
+-- No index has the time of the last change. So this looks at what is in flight,
+-- and at both ends of the replay, since it may go in either direction.
+SELECT d.id
+  FROM ((SELECT d.id, d.updated_at, d.worker_id IS NULL AND d.next_attempt_at <= fencepost_now() AS is_queued
+           FROM webhook_deliveries d WHERE d.replay_id = %(id)s ORDER BY d.id DESC LIMIT %(looks)s)
+        UNION
+        (SELECT d.id, d.updated_at, d.worker_id IS NULL AND d.next_attempt_at <= fencepost_now()
+           FROM webhook_deliveries d WHERE d.replay_id = %(id)s ORDER BY d.id LIMIT %(looks)s)
+        UNION
+        SELECT d.id, d.updated_at, false
+          FROM (SELECT d.id, d.updated_at, d.replay_id FROM webhook_deliveries d WHERE d.worker_id IS NOT NULL OFFSET 0) d
+         WHERE d.replay_id = %(id)s) d
+ ORDER BY d.is_queued IS TRUE, d.updated_at DESC, d.id DESC
+ LIMIT %(limit)s
+
+-- name: list_shares_of_operators_replays
+-- For a tenant, whose views show no such replay, but only that it has touched their subscriptions.
+SELECT r.id, r.started_at, n.arrived, n.dead, n.pending
+  FROM (SELECT DISTINCT s.id, s.started_at
+          FROM webhook_started_replays s
+         WHERE NOT EXISTS (SELECT FROM webhook_replays own WHERE own.id = s.id)
+         ORDER BY s.id DESC
+         LIMIT %(limit)s) r
+ CROSS JOIN LATERAL (
+       SELECT count(*) FILTER (WHERE d.current_state = 'DELIVERED') AS arrived,
+              count(*) FILTER (WHERE d.current_state = 'DLQ' AND d.discarded_at IS NULL) AS dead,
+              count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS pending
+         FROM webhook_deliveries d
+        WHERE d.replay_id = r.id) n
+ WHERE n.arrived + n.dead + n.pending > 0
+ ORDER BY r.id DESC
