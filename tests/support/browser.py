@@ -159,12 +159,16 @@ _PASSWORDS_WITHOUT_USER: Final = """[...document.querySelectorAll(
 """A full Chromium says this on the console. ``SHELL`` has no password manager, and does not."""
 
 
-def violations(page: Page, *, only_colours: bool = False) -> list[str]:
+_COLOUR_RULES: Final = ("color-contrast", "link-in-text-block")
+
+
+def violations(page: Page, *, colours: bool = True, structure: bool = True) -> list[str]:
     """Return a page's accessibility violations. The CSP does not block evaluated scripts."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
         page.evaluate(_CACHE_COLOURS)
-    rules = ["color-contrast", "link-in-text-block"] if only_colours else page.evaluate(_ALL_RULES)
+    every_rule = page.evaluate(_ALL_RULES)
+    rules = [rule for rule in every_rule if (colours if rule in _COLOUR_RULES else structure)]
     found = page.evaluate(_RUN_AXE, rules)
     return found + page.evaluate(_OVERHANGING_LINKS) + page.evaluate(_PASSWORDS_WITHOUT_USER)
 

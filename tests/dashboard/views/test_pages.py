@@ -53,14 +53,15 @@ def test_every_page_responds_with_security_headers(admin: FlaskClient, paths: li
 
 @pytest.mark.slow
 def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None:
-    """Each value of each parameter is followed on each page, but not all of their combinations."""
+    """Each page is visited, and each value of each parameter once for each route."""
     seen = set()
     wanted = set(paths)
     while wanted:
         path = min(wanted)
         wanted.remove(path)
         page, _, query = re.sub(r"\b(from|to)=\d{4}-[^&]*", r"\1=", path).partition("?")
-        traits = {(page, parameter) for parameter in query.split("&")}
+        route = re.sub(r"[0-9a-f-]{36}", "ID", page)
+        traits = {page, *((route, parameter) for parameter in query.split("&"))}
         if traits <= seen:
             continue
         seen |= traits

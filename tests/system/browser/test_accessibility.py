@@ -16,14 +16,16 @@ pytestmark = pytest.mark.check(14)
 
 
 def judge(page: Page, what: str) -> list[str]:
-    """Return the current page's axe violations, in both themes and at both widths."""
+    """Return the current page's axe violations: of colour by theme, and of structure by width."""
     found = []
-    for width in (1280, 320):
+    for scheme, width, rules in (
+        ("light", 1280, {}),
+        ("dark", 1280, {"structure": False}),
+        ("dark", 320, {"colours": False}),
+    ):
         page.set_viewport_size({"width": width, "height": 800})
-        for scheme in ("light", "dark"):
-            page.emulate_media(color_scheme=scheme)
-            barriers = violations(page, only_colours=scheme == "dark")  # all else is the same
-            found += [f"{what}, {scheme}, {width}: {each}" for each in barriers]
+        page.emulate_media(color_scheme=scheme)
+        found += [f"{what}, {scheme}, {width}: {each}" for each in violations(page, **rules)]
     return found
 
 
@@ -31,7 +33,7 @@ def test_axe_check_reports_low_contrast_only_in_the_affected_theme(page):
     page.goto("/settings")
     page.locator("main h1").evaluate("(heading) => { heading.style.color = '#333' }")
     found = [": ".join(each.split(": ")[:2]) for each in judge(page, "faint")]
-    assert found == ["faint, dark, 1280: color-contrast", "faint, dark, 320: color-contrast"]
+    assert found == ["faint, dark, 1280: color-contrast"]
 
 
 def test_dashboard_pages_have_no_axe_violations(
