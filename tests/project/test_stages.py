@@ -78,7 +78,7 @@ def test_failed_command_does_not_skip_the_rest_of_its_make_target(target):
     assert run(*failing, "--keep-going", cwd=ROOT).stdout == planned
 
 
-def test_github_and_ci_run_the_same_commands():
+def test_github_runs_the_commands_of_ci_and_those_for_which_two_cores_lack_the_time():
     def commands(*targets):
         return set(run("make", "--dry-run", *targets, cwd=ROOT).stdout.splitlines())
 
@@ -86,4 +86,5 @@ def test_github_and_ci_run_the_same_commands():
     stages = of_ci.partition("stages.sh")[2].replace("'", "").split()
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
     targets = " ".join(jobs["debian"]["strategy"]["matrix"]["targets"]).split()
-    assert commands(*targets) == commands(*stages) > commands("lint", "test", "test-slow")
+    assert commands(*targets) == commands(*stages, "test-deploy", "test-languages")
+    assert commands(*stages) > commands("lint", "test", "test-slow")
