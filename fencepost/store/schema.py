@@ -6,7 +6,7 @@ Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import the
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
@@ -421,6 +421,8 @@ def _run_pending_migrations(
     from sqlalchemy import create_engine, pool
     from sqlalchemy.exc import DBAPIError
 
+    granted: dict[objects.SchemaObject, Sequence[str]] = {}  # with the columns that each had then
+
     def open_connection() -> Connection[Any]:
         conn = connect_without_role(url)
         configure_migration_session(conn)
@@ -436,11 +438,16 @@ def _run_pending_migrations(
             driver_conn.execute(_SQL.mark_being_installed)
         if revision >= _GRANTS_TOML_SINCE_REVISION:
             installed = objects.list_installed_objects(driver_conn, schema, revision)
-            spared = () if revision == head_revision() else in_use
-            grants.restore_grants(driver_conn, installed, spared=spared)
+            if revision == head_revision():
+                grants.restore_grants(driver_conn, installed)
+            else:
+                changed = [each for each in installed if granted.get(each) != each.columns]
+                grants.restore_grants(driver_conn, changed, spared=in_use)
+                granted.update((each, each.columns) for each in changed)
             without_roles.hide_tables(driver_conn, schema, installed)
 
     def try_upgrade() -> None:
+        granted.clear()
         try:
             command.upgrade(config, "head")
             connection.commit()
