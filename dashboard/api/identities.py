@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from flask import g, request, url_for
+from flask import g, request
 
 from fencepost import operations as ops
 from fencepost import shapes
@@ -12,6 +12,7 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import request_transaction
+from fencepost.dashboard.ui.login_links import password_link_url
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
@@ -103,7 +104,7 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
 def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
     return {
         **user_json(user),
-        "login_url": url_for("session.login_link_page", token=link, _external=True),
+        "login_url": password_link_url(link),
     }
 
 

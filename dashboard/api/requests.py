@@ -14,6 +14,7 @@ from flask import current_app, g, request
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 
+from fencepost.catalogue import written_json
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.security import client_socket
@@ -196,7 +197,7 @@ def parse_json_object(data: bytes, *, has_documents: bool = False) -> dict[str, 
             object_pairs_hook=_refuse_duplicate_json_keys,
             parse_constant=_refuse_nan_or_infinity,
             parse_int=int if has_documents else _parse_json_integer,
-            parse_float=float if has_documents else _parse_json_float,
+            parse_float=written_json.parse_float if has_documents else _parse_json_float,
         )
     except UnicodeDecodeError:
         raise _invalid_json_error("The body is not UTF-8.") from None

@@ -47,6 +47,7 @@ log = logging.getLogger(__name__)
 _PLAIN_TEXT_HEADERS: Final = {"Content-Type": "text/plain; charset=utf-8"}
 
 _SPACE_OR_CONTROL_PATTERN: Final = re.compile(r"[\x00-\x20\x7f]")
+_PASSWORD_FIELDS: Final = ("password", "current", "secret")
 _TITLES_BY_STATUS: Final = {
     400: "Bad request",
     401: "Log in first",
@@ -116,6 +117,7 @@ def error_page_response(status: int, message: str, *, field: str | None = None) 
             # whenever there is a session cookie.
             is_known=status == 503 and bool(cookies.read_session_cookie()),  # noqa: PLR2004
             kept=_params_except_time_range(field),
+            unsent=_fields_to_send_again(status),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )
         response = make_response(page, status)
@@ -146,6 +148,16 @@ def _error_page_navigation(status: int) -> dict[str, object]:
                     "database_environment_mismatch": nav.database_environment_mismatch,
                 }
     return data
+
+
+def _fields_to_send_again(status: int) -> list[tuple[str, str]]:
+    """Return the fields of a form that may work in a moment, unless it has a password or a file."""
+    if request.method != "POST" or status not in {429, 503}:
+        return []
+    with suppress(HTTPException):  # the body may be too large, or cut off
+        if not any(request.files.values()) and not any(map(request.form.get, _PASSWORD_FIELDS)):
+            return list(request.form.items(multi=True))
+    return []
 
 
 def _params_except_time_range(field: str | None) -> list[tuple[str, str]] | None:

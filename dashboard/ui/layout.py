@@ -50,9 +50,11 @@ from fencepost.dashboard.ui import (
     names,
     option_facts,
     presentation,
+    refusals,
     replay_report,
     scope,
     statuses,
+    tenant_field,
     zones,
 )
 from fencepost.deliveries.filters import DeliveryFilter
@@ -183,6 +185,8 @@ def init_app(app: Flask) -> None:
         full_name_of=names.full_name_of,
         tenant_name=names.tenant_name,
         tenant_name_and_id=names.tenant_name_and_id,
+        tenant_suggestions=tenant_field.list_suggestions,
+        word_fault=refusals.word_fault,
         warn_of_lookalike_tenant=warn_of_lookalike_tenant,
         framed=is_in_iframe,
         way_back=portal_return_url,

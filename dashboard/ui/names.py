@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request
-from sqlalchemy import Select, select
+from sqlalchemy import ColumnElement, Select, func, or_, select
 
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, Tenant, db, equals_any_id
@@ -91,6 +91,19 @@ def select_subscription_ids(tenant: str | None) -> Select[Any]:
     """Select the ids of the subscriptions that are not removed, only of ``tenant`` if given."""
     query = select(Subscription.id).where(Subscription.removed_at.is_(None))
     return query if tenant is None else query.where(Subscription.tenant == tenant)
+
+
+def is_shown_with_text(text: str) -> ColumnElement[bool]:
+    """Match the subscriptions that a list shows with this text, as in ``Globex/billing``."""
+    if g.actor.tenant:
+        return Subscription.name.icontains(text, autoescape=True)
+    owner_name = select(Tenant.name).where(Tenant.id == Subscription.tenant).scalar_subquery()
+    return or_(
+        *(
+            func.concat_ws("/", owner, Subscription.name).icontains(text, autoescape=True)
+            for owner in (Subscription.tenant, owner_name)
+        )
+    )
 
 
 def subscription_choices() -> Sequence[tuple[UUID, str]]:

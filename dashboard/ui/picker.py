@@ -89,8 +89,9 @@ class EventTypePickerState:
 def build_picker_state(saved: str) -> EventTypePickerState:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
     groups = event_type_groups()
-    patterns = read_submitted_patterns() if request.method == "POST" else saved
-    chosen = patterns.split()
+    chosen = saved.split()
+    if request.method == "POST":
+        chosen = [*filter(None, request.form.getlist("picked")), *_read_typed_patterns()]
     checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
     if notices := _notices_pattern():
         checkbox_values |= {"*", notices}
@@ -109,6 +110,10 @@ def _notices_pattern() -> str | None:
     return f"{prefix}*" if is_portal_request() else None
 
 
+def _read_typed_patterns() -> list[str]:
+    return request.form.get("event_types", "").replace(",", " ").split()
+
+
 def read_submitted_patterns(saved: str = "") -> str:
     """Return the submitted patterns, separated by spaces; ``saved`` if only the order differs.
 
@@ -116,7 +121,7 @@ def read_submitted_patterns(saved: str = "") -> str:
     every event.
     """
     picked = request.form.getlist("picked")
-    typed = request.form.get("event_types", "").replace(",", " ").split()
+    typed = _read_typed_patterns()
     if {*picked, *typed} == set(saved.split()):
         return saved
     if not picked and not typed and saved != "*":

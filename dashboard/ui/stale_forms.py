@@ -2,6 +2,9 @@
 
 A form submits every field, so saving it would undo the other edit. Nor are the two edits merged
 without review: one may set a new URL, and the other a credential that is meant for the old URL.
+
+Check while the row is locked. Give the form ``autocomplete="off"``, or Back would restore old
+choices beside fresh hashes.
 """
 
 import hashlib
@@ -12,6 +15,7 @@ from urllib.parse import parse_qsl, urlencode
 from flask import request
 from werkzeug.datastructures import ImmutableMultiDict
 
+from fencepost.dashboard.ui.refusals import WHOLE_FORM
 from fencepost.errors import InvalidInputError
 
 _ORIGINAL_HASHES_FIELD: Final = "was"
@@ -64,7 +68,7 @@ def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
     request.form = ImmutableMultiDict(form | {_ORIGINAL_HASHES_FIELD: _hash_saved_values(saved)})
     names = dict.fromkeys(map(_field_label, changed))
     raise InvalidInputError(
-        _ORIGINAL_HASHES_FIELD,
+        WHOLE_FORM,
         f"Nothing was saved, because this was changed elsewhere after you opened the form:"
         f" {', '.join(names)}. The form now has the new values, except where you typed your own."
         f"{''.join(conflict_notes)} Check it, and save again.",

@@ -7,19 +7,20 @@ from typing import Any, Final
 from flask import request
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal_request, reword_for_portal
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import picker, stale_forms
+from fencepost.dashboard.ui.refusals import faults_of
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
-from fencepost.errors import InvalidInputError
+from fencepost.dashboard.ui.tenant_field import read_tenant_field
+from fencepost.dashboard.ui.typed_numbers import parse_typed_number
+from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import Subscription
 from fencepost.store.configuration.secrets import read_secret_fingerprints
 from fencepost.subscriptions.chat import BODY_TEMPLATES
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import for_form
 from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, OptionDefinition
-from fencepost.text import capitalize_first
 
 _OPTIONS_SHOWN_IN_FORM: Final = {
     name: option for name, option in OPTIONS_BY_NAME.items() if option.form
@@ -37,31 +38,6 @@ _OAUTH2_FIELDS: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
 _INPUT_NAME_BY_ERROR_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
-_FIELD_LABELS: Final = {
-    **{
-        name: f"the {name.replace('_', ' ')}"
-        for name in (*OPTIONS_BY_NAME, *_OAUTH2_FIELDS, "client_auth")
-    },
-    "client_certificate": "a client certificate",
-    "deadline_seconds": "the deadline",
-    "failure_text": "this text",
-    "max_attempts": "the number of attempts",
-    "max_in_flight": "this limit",
-    "rate_limit_per_second": "this limit",
-    "signature_content": "this",
-    "signature_prefix": "the prefix",
-    "success_statuses": "this",
-    "success_text": "this text",
-    "token_url": "the token URL",
-    "transform_content_type": "the content type",
-    "user_agent": "the User-Agent",
-    "oauth2": "OAuth2",
-    "set retry_preset to null": 'choose "no preset"',
-}
-"""The words that replace the API's field names in the form's error messages."""
-_API_FIELD_NAME_PATTERN: Final = re.compile(
-    "|".join(rf"(?<!\S){name}\b" for name in _FIELD_LABELS if "_" in name or name == "oauth2")
-)
 
 
 def inputs_with_inline_errors() -> tuple[str, ...]:
@@ -147,6 +123,13 @@ def values_for_stale_check(
     return {name: text for name, text in values.items() if name not in hidden}
 
 
+def refuse_if_stale(current: Subscription) -> None:
+    """Raise InvalidInputError if the subscription has changed since its form was opened."""
+    saved = values_for_stale_check(current, saved_form_values(current))
+    patterns = " ".join(sorted(set(picker.read_submitted_patterns().split())))
+    stale_forms.refuse_stale_form(saved, event_types=patterns, picked="")
+
+
 def read_submitted_form_values() -> dict[str, str]:
     """Return the submitted text of each field. Browsers send line breaks as CRLF."""
     return {name: text.replace("\r\n", "\n") for name, text in request.form.items()}
@@ -156,10 +139,7 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
     initial = saved_form_values(current) if current else default_form_values()
     if current:
-        patterns = " ".join(sorted(set(picker.read_submitted_patterns().split())))
-        stale_forms.refuse_stale_form(
-            values_for_stale_check(current, initial), event_types=patterns, picked=""
-        )
+        refuse_if_stale(current)
     submitted = {
         name: text.strip() for name, text in {**initial, **read_submitted_form_values()}.items()
     }
@@ -185,8 +165,7 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     _check_retry_preset(fields)
     if fields.get("retry_preset", "") is None:
         fields |= _read_schedule_without_preset(submitted["max_attempts"], current)
-    # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
-    if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
+    if tenant := read_tenant_field():
         fields["tenant"] = tenant
     return fields | _read_oauth2_and_client_cert(submitted, initial)
 
@@ -271,14 +250,8 @@ def field_text_to_api_value(name: str, text: str) -> object:
         return _parse_header_lines(text)
     if written_as in {"texts", "numbers"}:
         words = text.replace(",", " ").split()
-        return words if written_as == "texts" else list(map(_parse_number_if_valid, words))
-    return _parse_number_if_valid(text) if written_as == "number" else text
-
-
-def _parse_number_if_valid(text: str) -> object:
-    if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", text):
-        return float(text) if "." in text else int(text)
-    return text  # an invalid number is rejected later, with its field name
+        return words if written_as == "texts" else list(map(parse_typed_number, words))
+    return parse_typed_number(text) if written_as == "number" else text
 
 
 def _parse_header_lines(text: str) -> dict[str, str]:
@@ -294,18 +267,10 @@ def _parse_header_lines(text: str) -> dict[str, str]:
     return headers
 
 
-def error_message_by_input(error: InvalidInputError) -> dict[str, str]:
+def error_message_by_input(error: FencepostError) -> dict[str, str]:
     """Return an error's message, keyed by the form input at which to show it."""
-    field = error.field
-    message = str(error).removeprefix(f"{error.field}: ")
-    # Do not reword an error about a filter or transformation: it quotes the user's expression.
-    if field not in {"filter", "transform"}:
-        message = _API_FIELD_NAME_PATTERN.sub(_field_name_to_label, message)
-    if is_portal_request():
-        message = reword_for_portal(message)
-    return {error.part or _INPUT_NAME_BY_ERROR_FIELD.get(field, field): message}
-
-
-def _field_name_to_label(match: re.Match[str]) -> str:
-    label = _FIELD_LABELS.get(match[0], match[0])
-    return label if match.start() else capitalize_first(label)
+    ((field, message),) = faults_of(error).items()
+    part = error.part if isinstance(error, InvalidInputError) else None
+    return {
+        part or _INPUT_NAME_BY_ERROR_FIELD.get(field, field): message.removeprefix(f"{field}: ")
+    }

@@ -13,7 +13,11 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
-from fencepost.dashboard.ui.names import load_tenant_names, select_subscription_ids
+from fencepost.dashboard.ui.names import (
+    is_shown_with_text,
+    load_tenant_names,
+    select_subscription_ids,
+)
 from fencepost.dashboard.ui.periods import StatisticsPageParams
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import HealthStatus
@@ -109,7 +113,7 @@ def _select_ids_by_list_filter(
 ) -> Select[Any]:
     query = select_subscription_ids(period.effective_tenant)
     if name:
-        query = query.where(SubscriptionRow.name.icontains(name, autoescape=True))
+        query = query.where(is_shown_with_text(name))
     if period.sub is not None:
         query = query.where(SubscriptionRow.id == period.sub)
     if state == "paused":

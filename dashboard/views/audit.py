@@ -104,10 +104,14 @@ def _to_display_entry(row: AuditEntry, names: Mapping[UUID, str]) -> DisplayedAu
         name=_name_of_target(row, names),
         reason=None if reason is None else str(reason),
         params=", ".join(
-            f"{name.replace('_', ' ')}: {_format_audit_param_value(name, each)}"
+            f"{_word_param(name)}: {_format_audit_param_value(name, each)}"
             for name, each in params.items()
         ),
     )
+
+
+def _word_param(name: str) -> str:
+    return "url" if name == "endpoint_masked" else name.replace("_", " ")
 
 
 def _tenant_of(row: AuditEntry) -> str | None:

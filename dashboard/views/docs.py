@@ -1,6 +1,5 @@
 """``/docs``: the webhook documentation that a company shows to its customers."""
 
-import json
 import re
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,6 +16,7 @@ from flask import Blueprint, current_app, g, redirect, render_template, request
 from flask.blueprints import BlueprintSetupState
 from werkzeug.wrappers import Response
 
+from fencepost.catalogue import written_json
 from fencepost.catalogue.entries import EventType
 from fencepost.catalogue.examples import resolve_schema_ref
 from fencepost.dashboard.access import customers
@@ -66,7 +66,7 @@ def index() -> Response:
     notices = {
         each.name: each for each in map(_catalogue_entry_for_notice, _ENDPOINT_NOTICE_DESCRIPTIONS)
     }
-    context: dict[str, Any] = {"fields": list_payload_fields, "pretty": _pretty_json}
+    context: dict[str, Any] = {"fields": list_payload_fields, "pretty": written_json.pretty}
     if name := request.args.get("type"):
         event_type = notices.get(name) or get_event_type(current_request_connection(), name)
         if event_type.is_hidden_from_some_tenants and "actor" not in g:
@@ -172,10 +172,6 @@ def _catalogue_entry_for_notice(kind: str) -> EventType:
     )
     payload = example.payload_for_customer(process_services().settings.conventions)
     return EventType(str(payload["type"]), _ENDPOINT_NOTICE_DESCRIPTIONS[kind], example=payload)
-
-
-def _pretty_json(document: object) -> str:
-    return json.dumps(document, indent=2, ensure_ascii=False)
 
 
 @blueprint.record_once

@@ -1,6 +1,5 @@
 """``/event-types``: the catalogue. Form URLs contain ``~``, so they cannot collide with a type."""
 
-import json
 from collections.abc import Mapping
 from typing import Final
 
@@ -9,7 +8,7 @@ from werkzeug.exceptions import RequestEntityTooLarge
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.catalogue import importing
+from fencepost.catalogue import importing, written_json
 from fencepost.catalogue.entries import (
     MAX_SCHEMA_MISMATCHES_COUNTED,
     EventType,
@@ -19,8 +18,10 @@ from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import db
+from fencepost.dashboard.ui import kept_files
 from fencepost.dashboard.ui.errors import error_page_response, http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
+from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
 from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.store.configuration import event_types
@@ -108,7 +109,7 @@ def add() -> BaseResponse:
     name = request.form.get("name", "").strip()
     try:
         ops.event_types.add_event_type(ctx, {"name": name, **_parse_submitted_fields()})
-    except (InvalidInputError, ConflictError) as error:
+    except REFUSALS as error:
         return _render_form_with_error(error, None)
     return redirect_after_post(url_for(".show", event_type=name))
 
@@ -119,7 +120,7 @@ def save_changes(event_type: str) -> BaseResponse:
     """Save the changes to an event type."""
     try:
         ops.event_types.update_event_type(ctx, event_type, _parse_unless_stale)
-    except InvalidInputError as error:
+    except REFUSALS as error:
         return _render_form_with_error(error, event_type)
     return redirect_after_post(url_for(".show", event_type=event_type))
 
@@ -152,12 +153,11 @@ def choose_file() -> Response:
 @requires_role("admin")
 def import_file() -> Response:
     """Import event types from a file, or in a dry run show what would change."""
-    file = request.files.get("file")
-    data = file.read(importing.MAX_IMPORT_FILE_BYTES + 1) if file else b""
+    file = kept_files.read_chosen_file(importing.MAX_IMPORT_FILE_BYTES)
     db.session.close()  # do not hold a database connection while the file is parsed
     try:
         contents = importing.parse_event_types_file(
-            data,
+            file.data,
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),
         )
@@ -165,9 +165,9 @@ def import_file() -> Response:
         result = ops.event_types.import_event_types(ctx, contents, dry_run=dry_run)
     except InvalidInputError as error:
         return render_page_or_fragment(
-            "event_types/import.html", status=422, faults={"file": str(error)}
+            "event_types/import.html", status=422, faults={"file": str(error)}, file=file
         )
-    return render_page_or_fragment("event_types/import.html", result=result)
+    return render_page_or_fragment("event_types/import.html", result=result, file=file)
 
 
 def _event_type_to_form_values(event_type: EventType) -> Mapping[str, str]:
@@ -177,7 +177,7 @@ def _event_type_to_form_values(event_type: EventType) -> Mapping[str, str]:
     for flag in ("deprecated", "internal"):
         texts[flag] = "1" if getattr(event_type, flag) else ""
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
-        texts[field] = "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
+        texts[field] = "" if value is None else written_json.pretty(value)
     return texts
 
 
@@ -214,5 +214,5 @@ def _render_form_with_error(
         form=request.form,
         existing=existing,
         was=request.form.get("was", ""),
-        faults={getattr(error, "field", "name"): str(error)},
+        faults=faults_of(error, otherwise="name"),
     )

@@ -6,14 +6,17 @@ from functools import partial
 from typing import Any, Final
 
 from flask import Blueprint, Response, g, request, url_for
+from markupsafe import escape
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
+from fencepost.catalogue import written_json
 from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, process_services
+from fencepost.dashboard.ui.errors import http_status_for_error
 from fencepost.dashboard.ui.event_log import (
     load_log_template_context,
     log_lines_for_events,
@@ -30,15 +33,18 @@ from fencepost.dashboard.ui.names import (
     read_enum_query_param,
     subscription_names_by_id,
 )
+from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
 from fencepost.dashboard.ui.revealing import payload_template_context
+from fencepost.dashboard.ui.tenant_field import read_tenant_field
 from fencepost.dashboard.ui.unsent import explain_why_no_delivery
 from fencepost.errors import (
-    InvalidInputError,
+    FencepostError,
     KeyUnavailableError,
     UndecryptableError,
 )
 from fencepost.local import practice
 from fencepost.models import Event, source_name_from_event_host
+from fencepost.store.configuration.event_types import get_event_types_by_name
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.event_log import (
     build_logged_events,
@@ -72,7 +78,21 @@ def index() -> Response:
 def new() -> Response:
     """Show the form that publishes an event."""
     values = {name: request.args.get(name, "") for name in ("event_type", "tenant")}
-    return _render_publish_form(values | {"payload": _SAMPLE_PAYLOAD})
+    return _render_publish_form(values | {"payload": _example_payload(values["event_type"])})
+
+
+@blueprint.get("/_f/events/example")
+@requires_role("operator")
+def show_example() -> str:
+    """Return the payload that the form offers for a type."""
+    return escape(_example_payload(request.args.get("event_type", "").strip()))
+
+
+def _example_payload(event_type: str) -> str:
+    for entry in get_event_types_by_name(ctx.conn, [event_type]):
+        if (example := entry.stored_or_generated_example) is not None:
+            return written_json.pretty(example)
+    return _SAMPLE_PAYLOAD
 
 
 @blueprint.post("/events")
@@ -87,22 +107,22 @@ def publish() -> BaseResponse:
     values["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
     try:
         id_ = ops.publishing.publish_user_entered_event(
-            ctx, values["event_type"], values["payload"].encode(), values["tenant"] or None
+            ctx, values["event_type"], values["payload"].encode(), read_tenant_field()
         )
-    except InvalidInputError as error:
-        field = error.field if error.field in values else "payload"
-        return _render_publish_form(values, faults={field: str(error)})
+    except REFUSALS as error:
+        return _render_publish_form(values, error)
     return redirect_after_post(url_for(".show", event_id=id_))
 
 
 def _render_publish_form(
-    values: Mapping[str, str], faults: Mapping[str, str] | None = None
+    values: Mapping[str, str], error: FencepostError | None = None
 ) -> Response:
     return render_page_or_fragment(
         "events/new.html",
-        status=422 if faults else 200,
+        status=http_status_for_error(error) if error else 200,
         given=values,
-        faults=faults,
+        faults=faults_of(error) if error else {},
+        offers_examples=values["payload"] == _example_payload(values["event_type"]),
         is_for_practice=is_practice_receiver_offered()
         and values["event_type"].startswith(practice.EVENT_TYPE_PREFIX),
     )
@@ -168,6 +188,35 @@ def reveal_payload(event_id: str) -> Response:
         return Response(payload, headers=headers, content_type="application/octet-stream")
     context = _payload_context(event)
     return _render_event_page(event, status=409 if "refusal" in context else 200, **context)
+
+
+@blueprint.get("/events/<event_id>/confirm/erase")
+@requires_role("admin")
+def confirm_erasure(event_id: str) -> Response:
+    """Say what erasing an event's payload gives up, and ask for confirmation."""
+    return _render_erasure_question(_find_event(event_id))
+
+
+@blueprint.post("/events/<event_id>/erase")
+@requires_role("admin")
+def erase(event_id: str) -> BaseResponse:
+    """Erase an event's payload, references and responses."""
+    event = _find_event(event_id)
+    try:
+        ops.payloads.erase_event(ctx, event.id, reason=request.form.get("reason") or None)
+    except REFUSALS as error:
+        return _render_erasure_question(event, error)
+    return redirect_after_post(url_for(".show", event_id=event.id))
+
+
+def _render_erasure_question(event: Event, error: FencepostError | None = None) -> Response:
+    return render_page_or_fragment(
+        "events/erase.html",
+        status=http_status_for_error(error) if error else 200,
+        event=event,
+        loss=ops.losses.describe_erasure(ctx, event.id),
+        faults=faults_of(error) if error else {},
+    )
 
 
 def _render_event_page(event: Event, /, **extra_context: Any) -> Response:  # noqa: ANN401

@@ -9,13 +9,15 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.errors import http_status_for_error
 from fencepost.dashboard.ui.htmx import (
     is_htmx_fragment_request,
     redirect_after_post,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
+from fencepost.errors import ConflictError, NotFoundError
 from fencepost.health.messages import NOT_CONFIRMED_YET_MESSAGE, NOT_SENT_YET_MESSAGE
 from fencepost.operations.context import ALERT_ADDRESS_ROLE
 
@@ -39,9 +41,9 @@ def send_test() -> BaseResponse:
     recipient = request.form.get("recipient", "")
     try:
         message = ops.mail.queue_test_mail(ctx, recipient)
-    except InvalidInputError as error:
-        faults = {error.field: str(error)}
-        return _render_mail_page(status=422, recipient=recipient, faults=faults)
+    except REFUSALS as error:
+        status = http_status_for_error(error)
+        return _render_mail_page(status=status, recipient=recipient, faults=faults_of(error))
     return redirect_after_post(url_for(".show_test", mail_id=message.id))
 
 

@@ -24,21 +24,15 @@ blueprint = Blueprint("settings", __name__)
 @requires_role("viewer")
 def index() -> Response:
     """Show the settings page."""
-    return render_settings_page()
-
-
-def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
-    """Render the settings page with any form errors."""
     sessions = []
     if g.actor.kind == "user":
         sessions = list_sessions(ctx.conn, g.actor.id, current=auth.session_token_hash())
     return render_page_or_fragment(
         "settings/index.html",
-        status=status,
         preferences=layout.PREFERENCES,
         sessions=sessions,
         needs_password=ops.logins.needs_current_password(sessions),
-        faults=faults or {},
+        faults={},
         keys=list_encryption_key_ids(),
         troubles=kms_errors_by_setting(),
     )
@@ -63,6 +57,23 @@ def save() -> BaseResponse:
     return response
 
 
+@blueprint.get("/settings/password")
+@requires_role("viewer")
+def choose_password() -> Response:
+    """Ask for a password. An invitation's link leads here."""
+    return _render_password_page({})
+
+
+def _render_password_page(faults: Mapping[str, str]) -> Response:
+    sessions = list_sessions(ctx.conn, g.actor.id, current=auth.session_token_hash())
+    return render_page_or_fragment(
+        "settings/password.html",
+        status=422 if faults else 200,
+        needs_password=ops.logins.needs_current_password(sessions),
+        faults=faults,
+    )
+
+
 @blueprint.post("/settings/password")
 @requires_role("viewer")
 def change_password() -> BaseResponse:
@@ -77,7 +88,7 @@ def change_password() -> BaseResponse:
             ctx, cookies.read_browser(), g.actor.id, name=g.actor.name, current=current, new=new
         )
     except InvalidInputError as error:
-        return render_settings_page(faults={error.field: str(error)}, status=422)
+        return _render_password_page({error.field: str(error)})
     response = redirect_after_post(url_for("settings.index", saved=1))
     cookies.begin_session(response, session)
     cookies.remember_device(response, g.actor.id)

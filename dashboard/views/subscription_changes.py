@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from flask import Response, abort, g, request, url_for
@@ -17,12 +17,15 @@ from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
 from fencepost.dashboard.ui.confirming import read_shown
+from fencepost.dashboard.ui.errors import http_status_for_error
 from fencepost.dashboard.ui.exchange import prepare_body_for_display
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
+from fencepost.dashboard.ui.tenant_field import read_tenant_field
 from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries.retry import RETRY_PRESETS
-from fencepost.errors import InvalidInputError
+from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import Event, Subscription
 from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import subscriptions
@@ -162,7 +165,7 @@ def _render_action_confirmation(
         standing=current_backlog,
         loss=ops.losses.describe_removal(ctx, [subscription]) if name == "remove" else None,
         waiting=waiting,
-        faults={fault.field: str(fault)} if fault else {},
+        faults=faults_of(fault) if fault else {},
         overlaps=_SECRET_OVERLAP_CHOICES,
         usual_overlap=_DEFAULT_SECRET_OVERLAP_SECONDS,
         reason=request.form.get("reason", ""),
@@ -193,7 +196,7 @@ def add() -> Response:
         )
     except ops.subscriptions.DuplicateSubscriptionError as error:
         return _render_subscription_form(fault=InvalidInputError("url", str(error)))
-    except InvalidInputError as error:
+    except REFUSALS as error:
         return _render_subscription_form(fault=error)
     return render_page_or_fragment(
         "subscriptions/secret.html",
@@ -224,11 +227,21 @@ def save_changes(subscription_id: str) -> BaseResponse:
         return _preview_filter_and_transform(subscriptions.get_subscription(ctx.conn, id_))
     try:
         fields = form.read_changed_fields(subscriptions.get_subscription(ctx.conn, id_))
-        ops.subscriptions.edit_subscription(ctx, id_, fields, review=_reject_unknown_types_once)
-    except InvalidInputError as error:
+        ops.subscriptions.edit_subscription(
+            ctx, id_, fields, merge=_unless_stale, review=_reject_unknown_types_once
+        )
+    except REFUSALS as error:
         return _render_subscription_form(subscriptions.get_subscription(ctx.conn, id_), fault=error)
     tab = None if is_portal_request() else "settings"
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
+
+
+def _unless_stale(fields: dict[str, Any], locked: Subscription) -> dict[str, Any]:
+    """Check again, since another save may have committed while the fields were validated."""
+    form.refuse_if_stale(locked)
+    if "backoff_cap_seconds" in fields:  # the form has no input for it, and only keeps it
+        return fields | {"backoff_cap_seconds": locked.backoff_cap_seconds}
+    return fields
 
 
 def _reject_unknown_types_once(options: SubscriptionOptions, old: Subscription | None) -> None:
@@ -238,13 +251,13 @@ def _reject_unknown_types_once(options: SubscriptionOptions, old: Subscription |
 def _preview_filter_and_transform(current: Subscription | None) -> Response:
     """Show the form again with its filter and transformation tried on past events, unsaved."""
     submitted = form.read_submitted_form_values()
-    fields = {
+    fields: dict[str, Any] = {
         "event_types": picker.read_submitted_patterns().split(),
-        "tenant": (current and current.tenant) or submitted.get("tenant") or None,
         "filter": submitted.get("filter"),
         "transform_content_type": submitted.get("transform_content_type", "").strip(),
     }
     try:
+        fields["tenant"] = (current and current.tenant) or read_tenant_field(may_create=False)
         trials = ops.subscriptions.preview_filter_and_transform(
             ctx, fields | {"transform": form.read_chosen_transform(submitted)}
         )
@@ -256,7 +269,7 @@ def _preview_filter_and_transform(current: Subscription | None) -> Response:
 def _render_subscription_form(
     current: Subscription | None = None,
     *,
-    fault: InvalidInputError | None = None,
+    fault: FencepostError | None = None,
     trials: Sequence[ExpressionTrialResult] | None = None,
 ) -> Response:
     """Render the form with what was just submitted, or else with the saved values."""
@@ -275,7 +288,7 @@ def _render_subscription_form(
         schemes = ops.subscriptions.customer_signature_schemes(ctx, current)
     return render_page_or_fragment(
         "subscriptions/form.html",
-        status=422 if fault else 200,
+        status=http_status_for_error(fault) if fault else 200,
         current=current,
         given=values,
         was=hashes,

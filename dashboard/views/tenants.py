@@ -244,7 +244,8 @@ def save_limits(tenant: str) -> BaseResponse:
     }
 
     def refuse_if_stale(conn: Connection[Any]) -> None:
-        refuse_stale_form(_tenant_limits_as_form_values(tenants.get_tenant(conn, tenant)))
+        locked = tenants.lock_unremoved_tenant(conn, tenant)
+        refuse_stale_form(_tenant_limits_as_form_values(locked))
 
     try:
         ops.tenants.update_tenant(ctx, tenant, limits, check=refuse_if_stale)

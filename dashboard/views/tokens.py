@@ -11,8 +11,11 @@ from fencepost.access.identities import TOKEN_ROLES, TOKEN_SCOPES
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.ui.errors import http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import load_tenant_names, parse_path_id
+from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
+from fencepost.dashboard.ui.tenant_field import find_typed_tenants, read_tenant_field
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access import identities
@@ -41,11 +44,11 @@ def create() -> Response:
             role=form.get("role", ""),
             scopes=form.getlist("scopes") or None,
             days=_parse_token_lifetime(form.get("days", "")),
-            tenant=form.get("tenant") or None,
+            tenant=read_tenant_field(),
             parent=g.actor.token,
         )
-    except InvalidInputError as error:
-        return _render_token_list(faults={error.field: str(error)}, status=422)
+    except REFUSALS as error:
+        return _render_token_list(faults=faults_of(error), status=http_status_for_error(error))
     return render_page_or_fragment("settings/token.html", made=token, text=secret, status=201)
 
 
@@ -63,14 +66,16 @@ def _parse_token_lifetime(days: str) -> int | None:
     if not days:
         return None
     if not (days.isascii() and days.isdecimal() and len(days) <= 4):  # noqa: PLR2004 - 3650 at most
-        raise InvalidInputError("life", "enter a whole number of days, or leave it empty")
+        raise InvalidInputError("life", "Enter a whole number of days, or leave it empty.")
     return int(days)
 
 
 def _render_token_list(
     *, faults: Mapping[str, str] | None = None, status: int = 200, children: Sequence[ApiToken] = ()
 ) -> Response:
-    tenant = g.actor.tenant or request.args.get("tenant") or None
+    tenant = g.actor.tenant
+    if not tenant and (text := request.args.get("tenant")):
+        tenant = next(iter(find_typed_tenants(text)), text)
     maximum = None if tenant else _MAX_TENANT_TOKENS_LISTED
     tokens = identities.list_tokens(current_request_connection(), tenant=tenant, max_bound=maximum)
     load_tenant_names(token.tenant for token in tokens)

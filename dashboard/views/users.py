@@ -1,6 +1,7 @@
 """``/settings/users``: users and their roles."""
 
 from collections.abc import Mapping
+from uuid import UUID
 
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
@@ -10,9 +11,13 @@ from fencepost.access.identities import USER_ROLES
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.ui.errors import http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
+from fencepost.dashboard.ui.login_links import password_link_url
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.errors import InvalidInputError
+from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
+from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
+from fencepost.errors import FencepostError
 from fencepost.models import User
 from fencepost.store.access import identities, logins
 
@@ -34,8 +39,9 @@ def add() -> Response:
     role = request.form.get("role", "")
     try:
         user, link = ops.users.invite_user(ctx, name, role)
-    except InvalidInputError as error:
-        return _render_user_list(faults={error.field: str(error)}, status=422)
+    except REFUSALS as error:
+        faults = faults_of(error, otherwise="name")
+        return _render_user_list(faults=faults, status=http_status_for_error(error))
     return _render_login_link(user, link, is_new=True)
 
 
@@ -43,13 +49,24 @@ def add() -> Response:
 @requires_role("admin")
 def show(user_id: str) -> Response:
     """Show a user and their sessions."""
-    id_ = parse_path_id(user_id, "user")
+    return _render_user(parse_path_id(user_id, "user"))
+
+
+def _render_user(id_: UUID, error: FencepostError | None = None) -> Response:
+    user = identities.get_user_by_id(current_request_connection(), id_)
     return render_page_or_fragment(
         "settings/user.html",
-        user=identities.get_user_by_id(current_request_connection(), id_),
+        status=http_status_for_error(error) if error else 200,
+        user=user,
         sessions=logins.list_sessions(current_request_connection(), id_),
         roles=USER_ROLES,
+        was=original_value_hashes({"role": user.role}),
+        faults=faults_of(error) if error else {},
     )
+
+
+def _refuse_if_stale(user: User) -> None:
+    refuse_stale_form({"role": user.role})
 
 
 @blueprint.post("/<user_id>/reset-password")
@@ -66,7 +83,10 @@ def change_role_or_status(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
     id_ = parse_path_id(user_id, "user")
     if name == "set-role":
-        ops.users.set_role(ctx, id_, request.form.get("role", ""))
+        try:
+            ops.users.set_role(ctx, id_, request.form.get("role", ""), check=_refuse_if_stale)
+        except REFUSALS as error:
+            return _render_user(id_, error)
     elif name == "disable":
         ops.users.disable_user(ctx, id_)
     elif name == "enable":
@@ -93,5 +113,5 @@ def _render_user_list(*, faults: Mapping[str, str] | None = None, status: int = 
 
 
 def _render_login_link(user: User, link: str, *, is_new: bool) -> Response:
-    url = url_for("session.login_link_page", token=link, _external=True)
+    url = password_link_url(link)
     return render_page_or_fragment("settings/link.html", user=user, url=url, is_new=is_new)

@@ -26,6 +26,7 @@ def update_event_type(
     """Change the given fields. A function gets the stored type, and returns them or raises."""
     with ctx.audited_transaction("event_type.update", name) as (conn, actor):
         if callable(fields):
+            event_types.lock_catalogue(conn)
             fields = fields(event_types.get_event_type(conn, name))
         return event_types.update_event_type(conn, name, fields, actor=actor)
 

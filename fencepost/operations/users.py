@@ -1,5 +1,6 @@
 """What an admin does with the dashboard's users. Each change to a user ends their sessions."""
 
+from collections.abc import Callable
 from uuid import UUID
 
 from fencepost.access.passwords import hash_random_password
@@ -24,11 +25,13 @@ def invite_user(ctx: OperationContext, name: str, role: str) -> tuple[User, str]
         return user, identities.issue_audited_login_link(conn, user.id, actor=actor)
 
 
-def set_role(ctx: OperationContext, id_: UUID, role: str) -> User:
+def set_role(
+    ctx: OperationContext, id_: UUID, role: str, *, check: Callable[[User], None] | None = None
+) -> User:
     """Change a user's role, unless they are the last admin or use single sign-on."""
     params = {"role": role}
     with ctx.audited_transaction("user.set_role", id_, request_params=params) as (conn, actor):
-        return identities.set_role(conn, id_, role, actor=actor)
+        return identities.set_role(conn, id_, role, actor=actor, check=check)
 
 
 def set_password(ctx: OperationContext, id_: UUID, password_hash: str) -> User:

@@ -206,9 +206,11 @@ class PublishQuery(TypedDict, total=False):
 class ActionTraits(TypedDict, total=False):
     """Conditions on audit log entries. All must match."""
 
-    actor: Annotated[Text, Meta(examples=["token ci"])]
+    actor: Annotated[
+        Text, Meta(description="an actor, or a part of its name", examples=["token ci"])
+    ]
     action: Annotated[Text, Meta(description="an action (delivery.replay) or group (delivery)")]
-    target: Annotated[Text, Meta(description="id of the affected object")]
+    target: Annotated[Text, Meta(description="an id, or a tenant's or subscription's name")]
     outcome: Annotated[str, Meta(extra_json_schema={"enum": [*AUDIT_OUTCOMES]})]
 
 

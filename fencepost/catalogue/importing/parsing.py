@@ -12,6 +12,8 @@ from typing import Any, Final, Self
 
 import yaml
 
+from fencepost.catalogue import written_json
+
 _MAX_NESTING_DEPTH: Final = 100
 _TOO_DEEP_MESSAGE: Final = f"nested more than {_MAX_NESTING_DEPTH} levels deep"
 _MAX_ALIAS_EXPANSION_CHARS: Final = 5_000_000  # how much YAML aliases may add to a document
@@ -112,7 +114,9 @@ def _raise_as_parse_errors(text: str) -> Iterator[None]:
 def parse_json(text: str) -> object:
     """Parse JSON without duplicate keys, or raise a ValueError that says what is wrong."""
     try:
-        return json.loads(text, object_pairs_hook=_dict_with_unique_keys)
+        return json.loads(
+            text, object_pairs_hook=_dict_with_unique_keys, parse_float=written_json.parse_float
+        )
     except json.JSONDecodeError as error:
         place = f"line {error.lineno}, column {error.colno}"
         raise ValueError(f"{place}: invalid JSON: {error.msg}") from None
@@ -256,5 +260,5 @@ def _parse_scalar(text: str) -> object:
     if _INTEGER_PATTERN.fullmatch(text):
         return int(text, 0)
     if _FLOAT_PATTERN.fullmatch(text):
-        return float(text)
+        return written_json.parse_float(text)
     return float(text.replace(".", "")) if _INF_OR_NAN_PATTERN.fullmatch(text) else text

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
+from fencepost.catalogue import written_json
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import TENANT_WILDCARD, check_tenant_id, is_own_type
@@ -789,8 +790,8 @@ def _format_field_diffs(
             before = old.get(name)
             after = new.get(name)
             if name in {"example", "schema"}:  # compared as JSON, because True == 1 in Python
-                before = None if before is None else json.dumps(before)
-                after = None if after is None else json.dumps(after)
+                before = None if before is None else written_json.dumps(before)
+                after = None if after is None else written_json.dumps(after)
             if before == after:
                 continue
             old_text = _format_plan_value(before)

@@ -7,6 +7,7 @@ from typing import Any, Final
 import yaml
 
 from fencepost.catalogue.importing.parsing import ScalarWithLine, strip_line_numbers
+from fencepost.catalogue.written_json import WrittenNumber
 from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION
 
 _ENTRIES_PER_YAML_DUMP: Final = 200  # write YAML in batches: PyYAML holds a whole dump in memory
@@ -69,11 +70,15 @@ class _YamlDumper(yaml.SafeDumper):
             style = "'"
         return self.represent_scalar("tag:yaml.org,2002:str", text, style)
 
+    def represent_written_number(self, number: WrittenNumber) -> yaml.Node:
+        return self.represent_scalar("tag:yaml.org,2002:float", number.text)
+
     def represent_inline_list(self, items: tuple[object, ...]) -> yaml.Node:
         return self.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
 
 
 _YamlDumper.add_representer(str, _YamlDumper.represent_styled_string)
+_YamlDumper.add_representer(WrittenNumber, _YamlDumper.represent_written_number)
 _YamlDumper.add_representer(tuple, _YamlDumper.represent_inline_list)
 
 

@@ -8,7 +8,7 @@ import math
 import re
 import secrets
 import unicodedata
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -111,10 +111,22 @@ def get_user_by_name(conn: Connection[Any], name: str) -> User:
     return user
 
 
-def set_role(conn: Connection[Any], user_id: UUID, role: str, *, actor: str) -> User:
-    """Change a user's role, if it differs. Raise ConflictError on demoting the last admin."""
+def set_role(
+    conn: Connection[Any],
+    user_id: UUID,
+    role: str,
+    *,
+    actor: str,
+    check: Callable[[User], None] | None = None,
+) -> User:
+    """Change a user's role, if it differs. Raise ConflictError on demoting the last admin.
+
+    ``check`` gets the locked user first, and may raise.
+    """
     role = validate_role_name(role)
     previous = _lock_user(conn, user_id, removes_admin=role != "admin")
+    if check:
+        check(previous)
     if previous.role == role:
         return previous
     _refuse_if_sso_user(previous, "change their role at the identity provider")

@@ -46,6 +46,7 @@ _UNTHROTTLED_TRIES_PER_NETWORK: Final = 20
 _MAX_NAME_LOCKOUT_SECONDS: Final = 60.0
 _MAX_NETWORK_LOCKOUT_SECONDS: Final = 600.0
 _FAILED_LOGIN_RETENTION: Final = timedelta(hours=1)
+MAX_FAILED_LOGINS_AUDITED_PER_HOUR: Final = 10
 
 TransactionFactory = Callable[[], AbstractContextManager[Connection[Any]]]
 """Opens a new transaction, which commits if its block succeeds."""
@@ -292,6 +293,9 @@ def check_name_and_password(
             if wait := _throttle_login_attempt(conn, subject, free_tries, max_wait_seconds):
                 return PasswordCheckResult(wait_seconds=math.ceil(wait))
     if not password_matches(password, password_hash):
+        with transactions() as conn:
+            reason = "wrong password" if user else "unknown name"
+            _audit_failed_login(conn, user, by="password", reason=reason)
         return PasswordCheckResult()
     with transactions() as conn:
         # On success, reset the failure count of the user name or the known browser (device). From
@@ -318,7 +322,28 @@ def redeem_login_link(
     """Redeem a link and open a session. An unknown, used or expired link yields no session."""
     require_transaction(conn)
     user = fetch_one(conn, User, _SQL.redeem_login_link, {"token_hash": hash_session_token(token)})
-    return LoginResult() if user is None else open_audited_session(conn, user, client, by="link")
+    if user is None:
+        _audit_failed_login(conn, None, by="link", reason="unknown, used or expired link")
+        return LoginResult()
+    return open_audited_session(conn, user, client, by="link")
+
+
+def _audit_failed_login(conn: Connection[Any], user: User | None, *, by: str, reason: str) -> None:
+    """Record a few failures an hour for each user, and as many for all unknown names together.
+
+    An unknown name is not stored, because it may be a password in the wrong field.
+    """
+    target = str(user.id) if user else "-"
+    recent = fetch_value(conn, _SQL.count_audited_login_failures, {"target": target})
+    if recent < MAX_FAILED_LOGINS_AUDITED_PER_HOUR:
+        write_audit_entry(
+            conn,
+            actor=f"user {user.name}" if user else "unknown",
+            action="user.login",
+            target=target,
+            params={"by": by, "denied": reason},
+            outcome="denied",
+        )
 
 
 def is_portal_link_usable(conn: Connection[Any], token: str) -> bool:

@@ -166,3 +166,9 @@ SELECT {guest_columns} FROM webhook_tenant_sessions
 
 -- name: end_guest_session
 DELETE FROM webhook_tenant_sessions WHERE credential_hash = %(token_hash)s RETURNING {guest_columns}
+
+-- name: count_audited_login_failures
+-- Read only the target's latest entries, by the index webhook_operator_actions_on.
+SELECT count(*)
+  FROM (SELECT action, outcome, created_at FROM webhook_operator_actions WHERE target = %(target)s ORDER BY id DESC LIMIT 1000) a
+ WHERE a.action = 'user.login' AND a.outcome = 'denied' AND a.created_at > fencepost_now() - interval '1 hour'

@@ -1,6 +1,5 @@
 """The event catalogue. Every change needs a transaction and writes to the audit log in it."""
 
-import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -9,7 +8,9 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.errors import UntranslatableCharacter
 from psycopg.rows import class_row
+from psycopg.types.json import set_json_loads
 
+from fencepost.catalogue import written_json
 from fencepost.catalogue.entries import (
     MAX_SCHEMA_MISMATCHES_COUNTED,
     EventType,
@@ -44,6 +45,7 @@ def get_event_types_by_name(conn: Connection[Any], names: Iterable[str]) -> list
         "names": encode_text_array(name for name in names if re.fullmatch(EVENT_TYPE_PATTERN, name))
     }
     cursor = conn.cursor(row_factory=class_row(EventType))
+    set_json_loads(written_json.loads, cursor)
     return cursor.execute(_SQL.get_event_types_by_name, params).fetchall()
 
 
@@ -90,7 +92,7 @@ def add_event_type(
 ) -> EventTypeWithUsage:
     """Add a type to the catalogue, or raise ConflictError if it is there already."""
     new = EventType(**check_event_type_fields(fields))
-    _lock_catalogue(conn)
+    lock_catalogue(conn)
     if get_event_types_by_name(conn, [new.name]):
         raise ConflictError(f"{new.name} is already in the catalogue; edit it instead.")
     _save_type_if_changed(conn, None, new, "event_type.add", actor)
@@ -102,7 +104,7 @@ def update_event_type(
 ) -> EventTypeWithUsage:
     """Change the given fields of an event type. Its name cannot be changed."""
     checked_fields = check_event_type_fields(fields)
-    _lock_catalogue(conn)
+    lock_catalogue(conn)
     old = get_event_type(conn, name)
     _save_type_if_changed(
         conn, old, replace(old, name=name, **checked_fields), "event_type.update", actor
@@ -121,7 +123,7 @@ def refuse_removal_if_private(event_type: EventType) -> None:
 
 def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
     """Remove a type from the catalogue, unless it is private. Its events are still accepted."""
-    _lock_catalogue(conn)
+    lock_catalogue(conn)
     refuse_removal_if_private(get_event_type(conn, name))
     conn.execute(_SQL.remove_event_type, {"name": name})
     write_audit_entry(conn, actor=actor, action="event_type.remove", target=name, affected=1)
@@ -131,7 +133,7 @@ def import_event_types(
     conn: Connection[Any], contents: ImportFileContents, *, actor: str, dry_run: bool = False
 ) -> ImportResult:
     """Add or update all of a file's types, or none. What the file does not mention stays."""
-    _lock_catalogue(conn)
+    lock_catalogue(conn)
     stored_types = {each.name: each for each in get_event_types_by_name(conn, contents.types)}
     result = ImportResult([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
@@ -179,7 +181,8 @@ def _unknown_type_error(name: str) -> NotFoundError:
     return NotFoundError(f"The catalogue has no event type {name[:MAX_EVENT_TYPE_LENGTH]!r}.")
 
 
-def _lock_catalogue(conn: Connection[Any]) -> None:
+def lock_catalogue(conn: Connection[Any]) -> None:
+    """Keep other writers out of the catalogue until the transaction ends."""
     require_transaction(conn)
     conn.execute(_SQL.lock_catalogue)
 
@@ -225,5 +228,5 @@ def _event_type_as_row(event_type: EventType) -> dict[str, object]:
     plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
     row = {field: getattr(event_type, field) for field in (*plain, "label")}
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
-        row[field] = None if value is None else json.dumps(value, separators=(",", ":"))
+        row[field] = None if value is None else written_json.dumps(value, separators=(",", ":"))
     return row

@@ -159,7 +159,7 @@ def update_tenant(
     if limits:  # an empty change must not create the tenant
         refuse_new_id_with_spaces(conn, check_tenant_id(tenant))
         _register_and_lock_tenant(conn, check_tenant_id(tenant))
-    _save_tenant_settings(conn, _lock_unremoved_tenant(conn, tenant), limits)
+    _save_tenant_settings(conn, lock_unremoved_tenant(conn, tenant), limits)
     return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)
 
 
@@ -192,7 +192,7 @@ def pause_tenant(
     """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
     # The tenant sees the reason, so the default does not name the operator.
     why = validate_action_reason(reason) or UNEXPLAINED_PAUSE_REASON
-    current = _lock_unremoved_tenant(conn, tenant)
+    current = lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is not None:
         return current
     conn.execute(_SQL.pause_tenant, {"id": tenant, "reason": why})
@@ -201,7 +201,7 @@ def pause_tenant(
 
 def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     """End a tenant's pause, if any. Subscriptions that were paused separately stay paused."""
-    current = _lock_unremoved_tenant(conn, tenant)
+    current = lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is None:
         return current
     conn.execute(_SQL.resume_tenant, {"id": tenant})
@@ -287,7 +287,8 @@ def _register_and_lock_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     return get_tenant(conn, tenant)
 
 
-def _lock_unremoved_tenant(conn: Connection[Any], tenant: str) -> Tenant:
+def lock_unremoved_tenant(conn: Connection[Any], tenant: str) -> Tenant:
+    """Lock and return a tenant. Raise ConflictError if it was removed."""
     current = _register_and_lock_tenant(conn, get_tenant(conn, tenant).id)
     if current.removed_at is not None:
         raise ConflictError(f"Tenant {tenant!r} was removed; create it again first.")

@@ -12,7 +12,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome
+from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome, parse_uuid_or_none
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import NotInTransactionError
 from fencepost.models import AuditEntry
@@ -134,10 +134,11 @@ def list_actions(
 ) -> Page[AuditEntry]:
     """List audit log entries, newest first. See ``fetch_page`` for the paging arguments."""
     scope = scope or AuditLogFilter()
+    is_id = parse_uuid_or_none(scope.target or "") is not None
     conditions = {
         _SQL.actor_condition: scope.actor,
         _SQL.action_condition: scope.action,
-        _SQL.target_condition: scope.target,
+        _SQL.target_condition if is_id else _SQL.named_target_condition: scope.target,
         _SQL.outcome_condition: scope.outcome,
         _SQL.since_condition: scope.since,
         _SQL.until_condition: scope.until,

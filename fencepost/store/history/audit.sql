@@ -13,13 +13,24 @@ SELECT id, actor, action, target, params, affected, outcome, request_id, address
  LIMIT %(limit)s
 
 -- name: actor_condition
-actor = %(actor)s
+-- The whole actor, or a part of the name that follows its kind.
+(actor = %(actor)s OR strpos(lower(substr(actor, strpos(actor, ' ') + 1)), lower(%(actor)s)) > 0)
 
 -- name: action_condition
 (action = %(action)s OR starts_with(action, %(action)s || '.'))
 
 -- name: target_condition
 target = %(target)s
+
+-- name: named_target_condition
+-- The target itself, or the tenant or subscription that pages show with this name.
+target = ANY (ARRAY(
+    SELECT %(target)s::text
+    UNION ALL
+    SELECT t.id::text COLLATE "default" FROM webhook_tenants t WHERE lower(t.name) = lower(%(target)s)
+    UNION ALL
+    SELECT s.id::text FROM webhook_subscriptions s LEFT JOIN webhook_tenants t ON t.id = s.tenant
+     WHERE lower(%(target)s) IN (lower(s.name), lower(t.name || '/' || s.name), lower(s.tenant || '/' || s.name))))
 
 -- name: outcome_condition
 outcome = %(outcome)s

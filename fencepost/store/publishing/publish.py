@@ -10,6 +10,7 @@ from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, Format
 from psycopg.pq.abc import PGresult
 
+from fencepost.catalogue import written_json
 from fencepost.errors import InvalidInputError, SchemaError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_str_argument
 from fencepost.producer import NewEvent, Producer, SealedEvent
@@ -150,7 +151,9 @@ def publish_test_event(
         "message": "This is a test. Nothing happened that you need to act on.",
         "subscription": {"id": str(subscription.id), "name": subscription.name},
     }
-    payload = notice if example is None else example
+    payload: object = notice
+    if example is not None:
+        payload = written_json.dumps(example, ensure_ascii=False, separators=(",", ":")).encode()
     event_id = publish_to_one(
         conn, subscription_id, payload, producer=producer, event_type=event_type
     )

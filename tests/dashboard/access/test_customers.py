@@ -124,4 +124,7 @@ def test_customer_role_is_valid_only_for_a_token_with_a_tenant(app, records, adm
     assert api.post("/users", json=wish, status=422)["field"] == "role"
     assert api.post("/tokens", json=wish | {"tenant": "acme"}, status=201)["role"] == "customer"
     assert post(admin, "/settings/tokens", **wish).status_code == 422
-    assert post(admin, "/settings/tokens", **wish, tenant="globex").status_code == 201
+    assert (
+        post(admin, "/settings/tokens", **wish, tenant="globex", new_tenant="globex").status_code
+        == 201
+    )

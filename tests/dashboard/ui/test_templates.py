@@ -45,7 +45,7 @@ def test_every_template_is_escaped(app: Flask) -> None:
 def test_every_form_that_posts_has_a_token() -> None:
     for path in TEMPLATES:
         for form in re.findall(r"<form[^>]*method=\"post\".*?</form>", path.read_text(), re.DOTALL):
-            assert re.search(r"{{ (ui\.)?token\(\) }}", form), path
+            assert re.search(r'{{ (ui\.)?token\(\) }}|name="csrf_token"', form), path
 
 
 def test_only_the_markdown_renderer_marks_text_as_safe() -> None:

@@ -12,6 +12,7 @@ def test_publish_form_publishes_its_payload_once_if_submitted_twice(
     operator, post, records, keyring
 ):
     form = {"event_type": " a.b ", "tenant": "acme", "payload": '{"é":\r\n 1.0}', "once": "7"}
+    form["new_tenant"] = "acme"
     id_ = post(operator, "/events", **form).location.removeprefix("/events/")
     assert post(operator, "/events", **form).status_code == 409
     event = events.get_event(records.conn, id_)

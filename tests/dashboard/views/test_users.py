@@ -33,8 +33,8 @@ def user_id(records: Records, name: str) -> UUID:
 def test_an_invited_person_chooses_a_password(app: Flask, admin: FlaskClient, post: Post) -> None:
     link = the_link(post(admin, "/settings/users", name="Eve", role="operator"))
     eve = app.test_client()
-    assert post(eve, link).location == "/overview"
-    assert 'id="current"' not in eve.get("/settings").text  # she has no password yet
+    assert post(eve, link).location == "/settings/password"
+    assert 'id="current"' not in eve.get("/settings/password").text  # she has no password yet
     assert post(eve, "/settings/password", password="short").status_code == 422
     old = eve.get_cookie("fencepost_session")
     assert post(eve, "/settings/password", password=NEW).location == "/settings?saved=1"
