@@ -295,6 +295,8 @@ def _describe_next_step(
 
 
 def _describe_queued_delivery(context: SendingConditions) -> str:
+    if context.awaited_replay is not None:
+        return "It waits for a replay of earlier events, because the endpoint gets them in order."
     if context.behind is not None:
         return "It waits for an earlier delivery, because the endpoint gets them in order."
     if slowdown := context.slowdown:

@@ -88,6 +88,7 @@ class SendingConditions:
     workers: int  # the number of running workers
     last_beat: datetime | None  # the most recent heartbeat of any worker
     behind: UUID | None  # in an ordered subscription, the earlier delivery that must finish first
+    awaited_replay: UUID | None = None  # likewise, a replay that has earlier ones left
     trouble: str | None = None  # why no worker can claim deliveries, if that is the case
     tenant_paused_reason: str | None = None
     tenant_max_in_flight: int | None = None
@@ -319,6 +320,8 @@ def _why_not_claimed(context: SendingConditions) -> str:
         return _describe_worker_absence(context)
     if context.trouble is not None:
         return f"No worker can claim deliveries: {context.trouble}."
+    if context.awaited_replay is not None:
+        return f"It is queued behind the earlier events of the replay {context.awaited_replay}."
     if context.behind is not None:
         return f"It is queued behind {context.behind}."
     if slowdown := context.slowdown:

@@ -1,6 +1,5 @@
 """Listing incidents, reading one, and sending or discarding what its endpoint lacks."""
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -32,14 +31,12 @@ from fencepost.store.configuration.tenant_names import read_tenant_name
 from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending.bulk import get_actions
 from fencepost.text import format_count_with_noun
 
 _MAX_PRE_INCIDENT_AUDIT_ENTRIES: Final = 10
 _MAX_AUDIT_ENTRIES_DURING: Final = 50
-_QUEUEING_TIMEOUT_SECONDS: Final = 10.0
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
@@ -136,14 +133,13 @@ def send_missing_events(
 ) -> MissingEventsReplayResult:
     """Send all that an incident's endpoint lacks, and lift a pause that this incident caused.
 
-    Under any other pause, the events are queued and wait. Calling it again while its replay runs
+    Under any other pause, its replay waits. Calling it again while its replay runs
     changes nothing. A button promises to send now, and passes ``to_resume``: whether it said that
     it would lift a pause. Unless ``with_apart``, other troubles' dead letters stay.
 
     Raises:
         MoreThanShownError: more is missing than ``shown``, or the button's promise is void.
-        ConflictError: the subscription was removed, all that is left was erased, or a button
-            cannot keep the order yet.
+        ConflictError: the subscription was removed, or all that is left was erased.
     """
     report, until = _read_report_to_act_on(ctx, id_, shown, with_apart=with_apart)
     account = report.account
@@ -164,7 +160,7 @@ def send_missing_events(
             ctx.check_replay_limit(conn, planned=planned)
     sending = _Sending(ctx, report)
     if resumes:
-        sending.resume_and_send(insists_on_order=to_resume is not None)
+        sending.resume_and_send()
     else:
         sending.send(until)
     return MissingEventsReplayResult(sending.replay, resumes, sending.backfills)
@@ -179,7 +175,6 @@ class _Sending:
         self._sub = report.subscription
         self._reason = f"missing from incident {report.incident.id}"
         self._earlier = [each for each in report.replays if each.reason == self._reason]
-        self._began = time.monotonic()
         self.replay: Replay | None = None
         self.backfills: list[Replay] = []
 
@@ -191,24 +186,23 @@ class _Sending:
         self._start_replay(until)
         self._start_backfills(self._report.account)
 
-    def resume_and_send(self, *, insists_on_order: bool) -> None:
+    def resume_and_send(self) -> None:
         """Send all that is missing up to the resume, in order if the subscription has one."""
         ctx = self._ctx
-        keeps_order = self._sub.ordered and (insists_on_order or is_any_worker_alive(ctx.conn))
-        if keeps_order and insists_on_order:
-            self._wait_until_queued(self._earlier, must=True)
         self._start_replay(None)
-        if keeps_order:
-            self._start_backfills(self._report.account)
-            self._wait_until_queued([self.replay, *self.backfills], must=insists_on_order)
-        pauses.resume_subscription(ctx, self._sub.id)
+        if not self._sub.ordered:
+            pauses.resume_subscription(ctx, self._sub.id)
+        elif self._sub.off_at:  # a pause ends the passing by, and lets nothing overtake yet
+            pauses.stop_subscription(ctx, self._sub.id, reason="to send what it missed in order")
         self._start_backfills(read_account(ctx, self._report.incident, self._sub))
+        if self._sub.ordered:
+            pauses.resume_subscription(ctx, self._sub.id)
 
     def _start_replay(self, until: datetime | None) -> None:
-        """Replace what earlier calls have left unfinished."""
+        """Replace the paused replays of earlier calls."""
         for earlier in self._earlier:
-            if earlier.state in {"RUNNING", "PAUSED"}:
-                with suppress(ConflictError):  # it has just finished
+            if earlier.state == "PAUSED":
+                with suppress(ConflictError):  # it has just been cancelled
                     bulk.change_action_state(self._ctx, Replay, earlier.id, "cancel")
         account = self._report.account
         if account.oldest_at is None:
@@ -235,20 +229,6 @@ class _Sending:
                 is_follow_up = bool(self.replay or self.backfills)
                 started = bulk.start_own_draft(self._ctx, draft, is_follow_up=is_follow_up)
                 self.backfills.append(started)
-
-    def _wait_until_queued(self, replays: Sequence[Replay | None], *, must: bool) -> None:
-        """Wait for the workers, if there are any. Raise if they ``must`` finish, and have not."""
-        patience = _QUEUEING_TIMEOUT_SECONDS if is_any_worker_alive(self._ctx.conn) else 0
-        deadline = self._began + patience
-        for started in filter(None, replays):
-            action = started
-            while action.state == "RUNNING" and time.monotonic() < deadline:
-                action = bulk.await_progress(self._ctx, action)
-            if must and action.state == "RUNNING":
-                raise ConflictError(
-                    "The older events are not all queued yet, so the endpoint stays stopped to keep"
-                    " their order. Try again in a minute."
-                )
 
 
 def discard_missing_events(

@@ -48,6 +48,16 @@ SELECT {is_on_hold} FROM webhook_deliveries d
  WHERE d.subscription_id = {sub} AND d.is_ordered AND d.next_attempt_at IS NOT NULL
  ORDER BY d.position, d.id LIMIT 1
 
+-- name: awaited_replay(row)
+-- A replay that has yet to hand over a delivery which precedes this one in an ordered subscription, or NULL.
+-- A replay that is paused keeps nothing back, or else a forgotten one would stop the subscription for ever.
+(SELECT r.id FROM webhook_replays r
+  CROSS JOIN LATERAL (SELECT * FROM webhook_replay_parts p
+                       WHERE p.replay_id = r.id AND p.subscription_id = {row}.subscription_id OFFSET 0) p
+  WHERE r.state = 'RUNNING' AND p.paused_reason IS NULL
+    AND (p.front_position, p.front_id) < (coalesce({row}.position, 9223372036854775807), {row}.id)
+  LIMIT 1)
+
 -- name: non_empty_lanes_subquery(scope)
 -- A skip scan over the non-empty lanes, for a CTE named lane.
 -- The column head is the due time of a lane's first delivery.

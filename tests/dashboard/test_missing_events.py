@@ -813,9 +813,8 @@ def test_removing_an_endpoint_that_is_off_settles_its_incident(api, records, off
 @pytest.mark.slow
 @pytest.mark.parametrize("off_when_gone", [False, True])
 def test_send_missing_keeps_an_ordered_subscriptions_order(
-    api, operator, records, settings, db_url, monkeypatch, off_when_gone
+    api, operator, records, settings, db_url, off_when_gone
 ):
-    monkeypatch.setattr("fencepost.operations.incidents._QUEUEING_TIMEOUT_SECONDS", 60)
     first = iter([410])
     with (
         Receiver(lambda _: Answer(next(first, 200))) as shop,
@@ -892,21 +891,6 @@ def test_settling_waits_for_transactions_that_published_while_off(
         getattr(application, end)()
     review(records, 4000)
     assert api.get(url)["stage"] == stage
-
-
-def test_send_missing_without_a_worker_leaves_an_ordered_endpoint_paused(api, operator, records):
-    sub = records.subscription(ordered=True).id
-    publish(records, 1, None)
-    records.send(records.value("SELECT id FROM webhook_deliveries"), 410)
-    track(records.conn)
-    url = latest_incident(records)
-    for status, state in ((409, "paused"), (303, "active")):
-        form = button(operator.get(url).text, "send-missing")
-        for _ in range(2):
-            assert operator.post(form.action, data=form.fields).status_code == status
-        assert records.value("SELECT count(started_at) FROM webhook_replays") == 1
-        assert api.get(f"/subscriptions/{sub}")["state"] == state
-        records.requeue()
 
 
 def test_resume_dialog_says_that_events_awaiting_fan_out_are_not_counted(app, api, records, sub):

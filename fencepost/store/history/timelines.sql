@@ -31,7 +31,9 @@ SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
                 WHERE h.is_ordered AND h.next_attempt_at IS NOT NULL
                   AND h.subscription_id = d.subscription_id AND NOT fencepost_is_test(h.event_type)
                 ORDER BY h.subscription_id, h.position, h.id LIMIT 1) head
-         WHERE d.id = %(id)s AND d.is_ordered AND NOT fencepost_is_test(d.event_type) AND head.id <> d.id) AS behind
+         WHERE d.id = %(id)s AND d.is_ordered AND NOT fencepost_is_test(d.event_type) AND head.id <> d.id) AS behind,
+       (SELECT {awaited_replay(d)} FROM webhook_deliveries d
+         WHERE d.id = %(id)s AND d.is_ordered AND NOT fencepost_is_test(d.event_type)) AS awaited_replay
   FROM (SELECT count(*) FILTER (WHERE {is_worker_alive}) AS workers,
                max(beat_at) AS last_beat,
                -- "trouble" is why a worker cannot claim deliveries. Report it only if no running worker can.

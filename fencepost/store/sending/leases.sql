@@ -279,7 +279,8 @@ visitable AS MATERIALIZED (
             OR v.subscription_id = ANY (%(listed_subscriptions)s::uuid[]))
 ),
 -- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room").
--- An ordered subscription can start only its oldest unfinished delivery ("head").
+-- An ordered subscription can start only its oldest unfinished delivery ("head"),
+-- and not even that while a running replay has an earlier one to hand over.
 -- Tests need no room, and are never the head.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
@@ -289,7 +290,7 @@ open AS MATERIALIZED (
            coalesce(live.due_at <= v.due_by, false) AS has_live,
            coalesce(replays.due_at <= v.due_by, false) AND %(takes_replays)s AS has_replays, head.id AS head_id,
            top.lane AS top_lane, live.due_at AS live_due_at, replays.due_at AS replays_due_at,
-           head.due_at AS head_due_at
+           head.due_at AS head_due_at, head.awaited_replay IS NOT NULL AS is_behind_replay
       FROM visitable v
       LEFT JOIN unnest(%(known_subscriptions)s::uuid[], %(known_leased)s::bigint[], %(known_shares)s::bigint[],
                        %(known_waited_at)s::timestamptz[], %(known_waited_for)s::text[],
@@ -312,7 +313,8 @@ open AS MATERIALIZED (
               AND d.lane = 1 AND NOT v.is_ordered AND top.lane >= 1 AND d.id NOT IN (SELECT id FROM refused)
             ORDER BY d.next_attempt_at LIMIT 1) replays ON true
       LEFT JOIN LATERAL (
-           SELECT d.id, d.next_attempt_at AS due_at FROM webhook_deliveries d
+           SELECT d.id, d.next_attempt_at AS due_at, {awaited_replay(d)} AS awaited_replay
+             FROM webhook_deliveries d
             WHERE d.is_ordered AND d.next_attempt_at IS NOT NULL
               AND d.subscription_id = v.subscription_id AND v.is_ordered AND NOT fencepost_is_test(d.event_type)
             ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
@@ -321,8 +323,8 @@ open AS MATERIALIZED (
 -- The locked webhook_flows row must have the version in our snapshot.
 -- Otherwise another claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
-    SELECT o.subscription_id, o.rate, b.tokens, o.is_ordered AND k.leased_in_order > 0 AS awaits_outcome,
-           least(least(o.room, CASE WHEN o.is_ordered THEN (k.leased_in_order = 0)::int END) + o.tests,
+    SELECT o.subscription_id, o.rate, b.tokens, w.awaits_earlier,
+           least(least(o.room, CASE WHEN o.is_ordered THEN (NOT w.awaits_earlier)::int END) + o.tests,
                  o.max_in_flight - k.leased,
                  CASE WHEN o.rate IS NOT NULL THEN floor(b.tokens) END)::bigint AS allowance,
            CASE WHEN o.is_ordered THEN 'order' ELSE 'slot' END AS limit_name
@@ -344,6 +346,7 @@ flows AS MATERIALIZED (
              FROM webhook_deliveries d
             WHERE d.worker_id IS NOT NULL AND d.subscription_id = o.subscription_id
               AND (o.max_in_flight IS NOT NULL OR o.is_ordered)) k ON true
+     CROSS JOIN LATERAL (SELECT o.is_ordered AND (k.leased_in_order > 0 OR o.is_behind_replay) AS awaits_earlier) w
      WHERE o.version IS NOT NULL
        AND (o.has_live OR o.has_replays OR o.top_lane = 2 OR o.head_id IS NOT NULL OR o.tests > 0)
        AND f.version = o.version                       -- guard: nobody has taken since
@@ -353,7 +356,7 @@ flows AS MATERIALIZED (
 allowed AS (
     SELECT o.*, CASE WHEN o.version IS NULL THEN o.room + o.tests
                      ELSE greatest(0, coalesce(f.allowance, 0)) END AS own_allowance,
-           CASE WHEN o.room = 0 OR f.awaits_outcome THEN '-infinity' ELSE o.due_by END AS real_due_by
+           CASE WHEN o.room = 0 OR f.awaits_earlier THEN '-infinity' ELSE o.due_by END AS real_due_by
       FROM open o
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),

@@ -24,7 +24,6 @@ SHRINKS = os.environ.get("TEST_SHRINK") != "0"
 @pytest.fixture
 def new_world(fresh_database, settings, endpoint_keyring, monkeypatch):
     monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
-    monkeypatch.setattr("fencepost.operations.incidents._QUEUEING_TIMEOUT_SECONDS", 60)
 
     @contextmanager
     def make():
