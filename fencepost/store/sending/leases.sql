@@ -476,12 +476,18 @@ moved AS (
               d.max_attempts, d.first_attempt_at, d.lane, d.expiries, p.n, p.k, p.tenant, p.due_by, p.now,
               d.lane = 0
               AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, p.now - %(late)s) AS is_late,
+              d.next_attempt_at = d.deferred_until AS was_deferred,
               CASE WHEN p.tenant_resumed_at >= greatest(d.next_attempt_at, p.resumed_at) THEN 'paused'
                    WHEN p.resumed_at >= d.next_attempt_at OR d.next_attempt_at = d.deferred_until THEN NULL
                    WHEN p.tenant_waited_at >= greatest(d.next_attempt_at, p.waited_at) THEN p.tenant_waited_for
               END AS tenant_waited_for,
               CASE WHEN p.resumed_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type) THEN 'paused'
                    WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for
+                   -- A short rest defers nothing.
+                   WHEN p.waited_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type)
+                        AND (SELECT i.rests_until FROM webhook_incidents i
+                              WHERE i.subscription_id = d.subscription_id AND i.closed_at IS NULL) >= d.next_attempt_at
+                   THEN 'endpoint'
                    WHEN p.waited_at >= d.next_attempt_at AND p.waited_for = 'order' AND fencepost_is_test(d.event_type)
                    THEN 'slot'
                    WHEN p.waited_at >= d.next_attempt_at THEN p.waited_for
@@ -535,7 +541,7 @@ coming AS (
 SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id,
        m.attempt_count, m.budget_start,
        m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant,
-       m.expiries, m.waited_for = 'endpoint', s.*
+       m.expiries, m.waited_for = 'endpoint' AND m.was_deferred IS TRUE, s.*
   FROM moved m
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
