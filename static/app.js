@@ -10,6 +10,7 @@
   const keep = (name, value) => {
     root.dataset[name] = value;
     store(name, value);
+    if (byId(`pref-${name}`)) byId(`pref-${name}`).value = value;
   };
   /* The attributes match login_cookie_attributes and add_webkit_fallback_cookies in dashboard/runtime.py. */
   const store = (name, value) => {
@@ -150,6 +151,7 @@
 
   function alarm(text) {
     byId("alerts").textContent = text;
+    byId("modal-alerts").textContent = byId("modal").open ? text : ""; // it covers the other
   }
 
   document.body.addEventListener("toast", ({ detail }) => toast(detail.text ?? detail.value));
@@ -254,6 +256,7 @@
     const modal = byId("modal");
     // htmx also reports a swap that it has left out, as after a failure.
     if (ctx === asked && ctx.swap !== "none") {
+      alarm("");
       if (!modal.open) modal.showModal();
       (modal.querySelector("[aria-invalid=true]") ?? modal.querySelector("[autofocus]"))?.focus();
     }

@@ -22,7 +22,7 @@
     query.set("open", id);
     link?.focus();
     const url = id && `${document.documentElement.dataset.prefix ?? ""}/_f/deliveries/${id}/panel`;
-    const part = { target: panel, url: url && url + link.search };
+    const part = { target: panel, url };
     if (await visit(query, { part, how: "replaceState" })) panel.focus({ preventScroll: true });
   }
 

@@ -29,9 +29,11 @@
   on("error", (region) => stale(region, "no answer"));
 
   function stale(region, why) {
-    const seen = new Date(region.dataset.asOf).toISOString().slice(11, 19);
+    const timeZone = document.documentElement.dataset.zone;
+    const time = new Date(region.dataset.asOf).toLocaleTimeString("sv-SE", { timeZone });
+    const seen = timeZone === "UTC" ? `${time}Z` : time;
     const next = isPaused() ? "" : " Retrying in 5 s.";
-    alerts.textContent = `Could not refresh (${why}). Showing data as of ${seen}Z.${next}`;
+    alerts.textContent = `Could not refresh (${why}). Showing data as of ${seen}.${next}`;
     region.classList.add("stale");
     clearTimeout(region.retry);
     region.retry = setTimeout(() => {

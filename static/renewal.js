@@ -67,6 +67,7 @@
         alerts.textContent = isBack
           ? ""
           : "Your session has ended, and could not be renewed. Try again, or copy what you typed and reload.";
+        if (!isBack) document.dispatchEvent(new CustomEvent("webhooks:out"));
         return isBack;
       });
     return renewal;
@@ -101,7 +102,7 @@
       else if (again) again();
       else if (source.matches("form")) source.requestSubmit();
       else if (source.matches("a, button")) source.click();
-      else htmx.ajax("GET", source.getAttribute("hx-get"), { target: source, swap: "innerHTML" });
+      else htmx.ajax("GET", source.getAttribute("hx-get"), { source });
     });
   });
 

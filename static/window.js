@@ -12,12 +12,12 @@
   function onWindowEdit(event) {
     const { target } = event;
     if (!target.closest?.(".window")) return;
-    const { from, from_at, to_at, shown } = target.form.elements;
+    const { from, from_at, to_at } = target.form.elements;
     if (target.name !== "from") {
       event.stopPropagation();
       if (target === from_at) from.value = "custom";
     } else if (from.value === "custom") event.stopPropagation();
-    else [from_at, to_at, shown].forEach(clear);
+    else [from_at, to_at].forEach(clear);
   }
   for (const type of ["input", "change"]) document.addEventListener(type, onWindowEdit, true);
 

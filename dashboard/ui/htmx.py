@@ -24,7 +24,7 @@ from fencepost.dashboard.access.cookies import read_session_cookie
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
-from fencepost.dashboard.ui import layout, zones
+from fencepost.dashboard.ui import layout, scope, zones
 from fencepost.store.rows import read_database_time
 
 VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, Cookie"
@@ -131,6 +131,7 @@ def _describe_audience() -> tuple[object, ...]:
         g.actor.role,
         g.actor.is_customer,
         str(zones.request_time_zone()),
+        *scope.read_scope().items(),  # its links pass it on
         *layout.current_preferences().values(),
     )
 

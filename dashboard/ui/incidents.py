@@ -18,7 +18,7 @@ from fencepost.dashboard.ui.filters import (
 from fencepost.dashboard.ui.log_filter import log_url_of
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.revealing import read_response_excerpt
-from fencepost.dashboard.ui.scope import NOTHING_PICKED
+from fencepost.dashboard.ui.window import NOTHING_PICKED
 from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place

@@ -1,23 +1,27 @@
 """The scope: the tenant, subscription and period that stay as one moves between the main pages."""
 
 from typing import Any, Final
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 from flask import g, request
+from werkzeug.datastructures import MultiDict
 
 from fencepost.dashboard.runtime import is_portal_request
-from fencepost.dashboard.ui.window import SINCE_LAST_SUCCESS_CHOICE
+from fencepost.dashboard.ui.window import NOTHING_PICKED, SINCE_LAST_SUCCESS_CHOICE
+from fencepost.events import TENANT_WILDCARD
 
 _PAGES: Final = frozenset(
-    {"overview.index", "incidents.index", "deliveries.index", "dlq.index", "replays.index"}
+    f"{name}.index"
+    for name in ("overview", "incidents", "deliveries", "dlq", "replays", "subscriptions")
 )
 _DETAIL_PAGES: Final = frozenset(
     {"deliveries.show", "events.show", "incidents.show", "subscriptions.show"}
 )
 """They show one thing, and pass the scope on."""
-_BLUEPRINTS: Final = frozenset({"overview", "incidents", "deliveries", "dlq"})
+_BLUEPRINTS: Final = frozenset(
+    {"overview", "incidents", "deliveries", "dlq", "events", "subscriptions"}
+)
 _PARAMS: Final = ("tenant", "sub", "from", "to")
-NOTHING_PICKED: Final = "none"
 _CURSORS: Final = ("after", "before")
 
 
@@ -26,23 +30,26 @@ def has_scope(endpoint: str | None) -> bool:
     return endpoint in _PAGES and not is_portal_request()
 
 
-def keeps_scope() -> bool:
-    """Return whether this request is for such a page, for a detail page, or for a part of one."""
-    is_of_subscription = "subscription_id" in (request.view_args or {})
-    is_page = request.endpoint in _PAGES or request.endpoint in _DETAIL_PAGES
-    is_part = request.blueprint in _BLUEPRINTS or is_of_subscription
-    return (is_page or is_part) and not is_portal_request()
-
-
 def read_scope() -> dict[str, Any]:
-    """Return this request's scope. If a link chose the period, ``picked`` has the person's own."""
+    """Return the page's scope. If a link chose the period, ``picked`` has the person's own."""
     if "scope" not in g:
-        given = {name: request.args.getlist(name) for name in _PARAMS if keeps_scope()}
-        if given and (request.args.get("counted") or "picked" in request.args):
-            picked = [each for each in request.args.getlist("picked") if each != NOTHING_PICKED]
+        args = _read_page_query()
+        given = {name: args.getlist(name) for name in _PARAMS}
+        if args.get("counted") or "picked" in args:
+            picked = ["" if each == NOTHING_PICKED else each for each in args.getlist("picked")]
             given |= {"from": picked[:1], "to": picked[1:]}
-        g.scope = {name: each[0] for name, each in given.items() if len(each) == 1 and each[0]}
+        single = {name: each[0] for name, each in given.items() if len(each) == 1}
+        g.scope = {name: each for name, each in single.items() if each not in {"", TENANT_WILDCARD}}
     return dict(g.scope)
+
+
+def _read_page_query() -> MultiDict[str, str]:
+    """Return the query of the page's address, also when only a part of the page is asked for."""
+    if is_portal_request() or not (request.blueprint in _BLUEPRINTS or request.endpoint in _PAGES):
+        return MultiDict()
+    if request.path.startswith("/_f/") and (page := request.headers.get("HX-Current-URL")):
+        return MultiDict(parse_qsl(page.partition("#")[0].partition("?")[2]))
+    return request.args
 
 
 def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
@@ -54,8 +61,8 @@ def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
         values |= scope | values
     elif endpoint == "deliveries.index" and request and _chooses_period(values):
         scope = read_scope()
-        if "from" in scope:
-            values["picked"] = [scope["from"], scope.get("to")]
+        if "from" in scope or "to" in scope:
+            values["picked"] = [scope.get("from", NOTHING_PICKED), scope.get("to")]
         elif not values.get("counted"):
             values["picked"] = NOTHING_PICKED
 

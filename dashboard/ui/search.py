@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from flask import g, request, url_for
@@ -14,7 +14,7 @@ from flask import g, request, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.names import load_tenant_names, parse_path_id, tenant_name_and_id
-from fencepost.deliveries.filters import DeliveryFilter, parse_status_ranges
+from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange, parse_status_ranges
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_event_type_globs
 from fencepost.ids import uuid7_timestamp
@@ -214,8 +214,8 @@ def understand_or_find_similar(scope: DeliveryFilter) -> Search:
         results = search_everything(number)
         left_out = _words_besides(words, number) if results.hits or results.types else ()
     if [hit.kind for hit in results.hits] == ["tenant"] and not results.types:
-        meant = _as_tenant(scope, results.hits[0].id)
-        return Search(meant.scope, scope.q, left_out, meant=meant)
+        for meant in _narrow(scope, [_as_tenant(scope, results.hits[0].id)]):
+            return Search(meant.scope, scope.q, left_out, meant=meant)
     return replace(search, left_out=left_out, results=results)
 
 
@@ -245,7 +245,7 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
         by_status = replace(rest, code=codes) if is_last else replace(rest, failed_with=codes)
         meanings.append(Meaning(f"the status {codes[0]}", by_status))
     if not _TYPE_OR_URL_PATTERN.fullmatch(text):
-        return meanings
+        return _narrow(scope, meanings)
     if event_type := _find_event_type(text):
         meanings.append(Meaning(f"the event type {event_type}", replace(rest, type=(event_type,))))
     if _ADDRESS_PATTERN.search(text) and (subs := find_subscriptions_by_url(ctx.conn, text)):
@@ -253,7 +253,33 @@ def list_meanings(scope: DeliveryFilter, *, is_dlq: bool = False) -> list[Meanin
         has_token = "/" in text and "***" in mask_url(text)
         where = "at that address, with any token" if has_token else "at that address"
         meanings.append(Meaning(f"{label} {where}", replace(rest, sub=subs)))
-    return meanings
+    return _narrow(scope, meanings)
+
+
+def _narrow(chosen: DeliveryFilter, meanings: Sequence[Meaning]) -> list[Meaning]:
+    """Confine each meaning to the chosen filter, and leave out those that contradict it."""
+    narrowed = []
+    for meaning in meanings:
+        shared: dict[str, Any] = {
+            name: _overlap(values, getattr(meaning.scope, name))
+            for name in ("tenant", "sub", "type", "code", "failed_with")
+            if (values := getattr(chosen, name))
+        }
+        if all(shared.values()):
+            narrowed.append(meaning._replace(scope=replace(meaning.scope, **shared)))
+    return narrowed
+
+
+def _overlap(some: Sequence[object], others: Sequence[object]) -> tuple[object, ...]:
+    inside_some = [each for each in others if any(_covers(one, each) for one in some)]
+    inside_others = [each for each in some if any(_covers(one, each) for one in others)]
+    return tuple(dict.fromkeys(inside_some + inside_others))
+
+
+def _covers(wide: object, narrow: object) -> bool:
+    if isinstance(wide, StatusCodeRange) and isinstance(narrow, StatusCodeRange):
+        return wide.low <= narrow.low and narrow.high <= wide.high
+    return wide == narrow or ("*" in str(wide) and fnmatch.fnmatchcase(str(narrow), str(wide)))
 
 
 def _as_tenant(scope: DeliveryFilter, tenant: str) -> Meaning:

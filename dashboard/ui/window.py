@@ -25,6 +25,7 @@ from fencepost.store.history.outages import find_endpoint_outage_start, find_ten
 
 CUSTOM_RANGE_CHOICE: Final = "custom"
 SINCE_LAST_SUCCESS_CHOICE: Final = "last-success"
+NOTHING_PICKED: Final = "none"
 YESTERDAY_RANGE_CHOICE: Final = "yesterday"
 PRESET_RANGE_LABELS: Final[Mapping[str, str]] = {
     "-15m": "last 15 minutes",
@@ -233,6 +234,11 @@ def _redirect_to_utc_range() -> BaseResponse | None:
         for name, value in args.items(multi=True)
         if value and name not in TIME_RANGE_FIELDS
     ]
+    is_of_link = args.get("counted") or "picked" in args
+    if is_of_link and "shown" in args and not args["shown"].startswith(f"{since},{until},"):
+        # The person has replaced a link's period with their own, which the other pages now get.
+        query = [each for each in query if each[0] != "picked"]
+        query += [("picked", each) for each in (since or NOTHING_PICKED, until) if each]
     query.append(("from", since))
     if until:
         query.append(("to", until))

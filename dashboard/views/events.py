@@ -11,7 +11,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.catalogue import written_json
-from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
+from fencepost.dashboard.auth import Role, also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
@@ -165,6 +165,29 @@ def show_inline_payload(event_id: str) -> Response:
     return render_page_or_fragment(
         "events/_payload.html", line=line, **_payload_context(_find_event(event_id))
     )
+
+
+@blueprint.get("/_f/events/<event_id>/readable")
+@requires_role("viewer")
+@also_in_portal
+def check_readable(event_id: str) -> Response:
+    """Take a payload off the screen once it is erased, or its reader may no longer read it."""
+    id_ = parse_path_id(event_id, "event")
+    is_revealed = "revealed" in request.args
+    why_not = events.explain_unreadable_payload(current_request_connection(), id_)
+    if is_revealed and not g.actor.role.is_at_least(Role.OPERATOR):
+        why_not = "You may no longer view payloads."
+    response = render_block_or_304(
+        "events/_readable.html",
+        "readable",
+        version=why_not,
+        why_not=why_not,
+        event_id=id_,
+        is_revealed=is_revealed,
+    )
+    if why_not:
+        response.headers["HX-Retarget"] = "closest [data-readable]"
+    return response
 
 
 def _find_event(event_id: str) -> Event:

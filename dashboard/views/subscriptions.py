@@ -75,8 +75,8 @@ def _operator_list_context() -> dict[str, Any]:
     sort = read_enum_query_param("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
     state = read_enum_query_param("state", ("", *STATE_FILTER_CHOICES)) or None
     name = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
-    # The "newest" order cannot filter by name or state, so fall back to sorting by name.
-    if sort == NEWEST_FIRST_SORT and (name or state):
+    # The "newest" order can filter only by tenant, so fall back to sorting by name.
+    if sort == NEWEST_FIRST_SORT and (name or state or period.sub):
         sort = "name"
 
     def list_url(**overrides: str | None) -> str:

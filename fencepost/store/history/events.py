@@ -35,6 +35,10 @@ from fencepost.store.queries import (
 from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value
 
 _SQL = load_named_statements("history/events.sql")
+_WITHHELD_MESSAGE: Final = (
+    "The payload is not shown, because the event is on hold, was discarded,"
+    " or has not passed the sender's checks."
+)
 EVENT_COLUMNS_SQL: Final = sql.SQL(_SQL.event_columns)
 
 MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
@@ -53,6 +57,14 @@ def get_event(conn: Connection[Any], event_id: UUID) -> Event:
     if event is None:
         raise NotFoundError(f"There is no event {event_id}.")
     return event
+
+
+def explain_unreadable_payload(conn: Connection[Any], event_id: UUID) -> str | None:
+    """Return why this connection cannot read a payload, if so. It decrypts nothing."""
+    row = fetch_one(conn, as_dict, _SQL.explain_unreadable_payload, {"id": event_id})
+    if row is None or row["is_erased"]:
+        return "The payload was erased."
+    return _WITHHELD_MESSAGE if row["is_withheld"] else None
 
 
 def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> bytes:
@@ -77,10 +89,7 @@ def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UU
     if row["clear"] is not None:
         return bytes(row["clear"])
     if row["may_be_withheld"]:
-        raise PayloadWithheldError(
-            "The payload is not shown, because the event is on hold, was discarded,"
-            " or has not passed the sender's checks."
-        )
+        raise PayloadWithheldError(_WITHHELD_MESSAGE)
     raise NotFoundError(f"The payload of event {event_id} was erased.")
 
 

@@ -22,6 +22,14 @@ SELECT e.event_type, e.content_type, p.sealed, o.payload AS clear,
   LEFT JOIN webhook_outboxes o ON o.event_id = e.id
  WHERE e.id = %(id)s
 
+-- name: explain_unreadable_payload
+SELECT e.erased_at IS NOT NULL AS is_erased,
+       coalesce(p.event_id, o.event_id) IS NOT NULL AND p.sealed IS NULL AND o.payload IS NULL AS is_withheld
+  FROM webhook_events e
+  LEFT JOIN webhook_payloads p ON p.event_id = e.id
+  LEFT JOIN webhook_outboxes o ON o.event_id = e.id
+ WHERE e.id = %(id)s
+
 -- name: erase_event
 -- Lock the event's deliveries, so that no worker can claim one during the erasure.
 -- One that was claimed just before shows up as leased. A trigger deletes the event's references.

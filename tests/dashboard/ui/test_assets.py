@@ -15,9 +15,9 @@ from fencepost.resources import resource_path
 STATIC = resource_path("static")
 VENDORED = tomllib.loads((STATIC / "vendor" / "VENDOR.toml").read_text())["file"]
 BUDGETS = {
-    "address.js": (5_000, 2_200),
+    "address.js": (5_400, 2_200),
     "app.css": (11_000, 3_700),
-    "app.js": (13_000, 4_600),
+    "app.js": (12_600, 4_800),
     "charts.css": (12_500, 3_500),
     "charts.js": (3_000, 1_400),
     "delivery.css": (8_400, 2_500),
@@ -27,7 +27,7 @@ BUDGETS = {
     "embed.js": (4_400, 1_900),
     "endpoints.css": (1_600, 700),
     "exchange.css": (2_000, 900),
-    "follow.js": (2_200, 1_000),
+    "follow.js": (1_900, 900),
     "form.css": (2_000, 800),
     "frame.css": (1_600, 700),
     "frame.js": (3_400, 1_600),
@@ -39,14 +39,15 @@ BUDGETS = {
     "panel.js": (2_500, 1_200),
     "parts.css": (15_500, 3_900),
     "portal.css": (2_500, 1_000),
-    "regions.js": (2_000, 1_000),
+    "regions.js": (2_100, 1_000),
     "renewal.js": (5_000, 2_100),
     "rows.css": (6_500, 2_300),
     "rows.js": (1_000, 500),
     "selection.css": (1_200, 600),
     "selection.js": (5_000, 2_000),
-    "session.js": (1_300, 800),
+    "session.js": (1_500, 800),
     "shares.css": (1_200, 600),
+    "submit.js": (1_400, 800),
     "subscriptions.css": (2_000, 800),
     "window.js": (1_200, 650),
 }

@@ -2,7 +2,7 @@
 
 import html
 import re
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, urlencode, urlsplit
 
 import pytest
 
@@ -10,7 +10,7 @@ from support.dashboard import tiles
 from support.factories import pass_time
 from support.transitions import make_failing
 
-PAGES = ("/overview", "/incidents", "/deliveries", "/dlq")
+PAGES = ("/overview", "/incidents", "/deliveries", "/dlq", "/subscriptions")
 
 
 def navigation(page):
@@ -90,3 +90,67 @@ def test_the_period_of_an_outages_link_stays_on_its_list(viewer, records):
     tab = re.search(r'href="([^"]+)"[^>]*>Backlog<', page)[1]
     for each in (page, viewer.get(html.unescape(tab)).text):
         assert navigation(each)["/dlq"] == {"tenant": ["acme"]}
+
+
+def submit_filters(client, page, **changes):
+    """Send a page's filter bar as a browser would, and return the page that it leads to."""
+    bar = page.split('id="filters"')[1].split("</form>")[0]
+    fields = re.findall(r'<input[^>]*name="(\w+)"[^>]*value="([^"]*)"([^>]*)>', bar)
+    query = [
+        (name, html.unescape(value))
+        for name, value, rest in fields
+        if name not in changes and (name not in {"from", "sub", "state"} or "checked" in rest)
+    ]
+    url = f"/deliveries?{urlencode([*query, *changes.items()])}"
+    return client.get(url, follow_redirects=True).text
+
+
+def test_a_figures_list_keeps_the_picked_period_until_another_is_picked(viewer, records):
+    sub = records.subscription().id
+    records.send(records.deliveries(sub)[0], 200)
+    figure = tiles(viewer.get("/overview?from=-7d&to=-1s").text)["delivered"][1]
+    page = submit_filters(viewer, viewer.get(figure).text, sub=sub)
+    assert navigation(page)["/overview"] == {"sub": [str(sub)], "from": ["-7d"], "to": ["-1s"]}
+    page = submit_filters(viewer, page, **{"from": "-6h"})
+    assert navigation(page)["/overview"] == {"sub": [str(sub)], "from": ["-6h"]}
+
+
+def test_an_events_way_back_and_refreshed_links_keep_the_scope(viewer, records):
+    (delivery,) = records.deliveries(records.subscription().id)
+    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", delivery)
+    address = f"/events/{event}?from=-6h"
+    assert 'class="crumb" href="/deliveries?from=-6h"' in viewer.get(address).text
+    headers = {"HX-Request": "true", "HX-Current-URL": f"http://localhost{address}"}
+    refreshed = viewer.get(f"/_f/events/{event}/deliveries", headers=headers).text
+    assert f"/deliveries/{delivery}?from=-6h" in refreshed
+
+
+def test_sidebar_says_when_it_counts_only_some_dead_letters(viewer, records):
+    def count(query):
+        badge = viewer.get(f"/overview?{query}").text.split('id="nav-dlq"')[1]
+        return re.search(r"</span>([^<]*)", badge)[1]
+
+    records.dead(records.subscription(tenant="acme").id, 2)
+    records.dead(records.subscription(tenant="globex").id, 1)
+    queries = ("", "from=-1h", "tenant=acme", "from=-7d&to=-1d")
+    assert [count(query) for query in queries] == ["3", "3", "2 of 3", "0 of 3"]
+
+
+def test_text_narrows_the_chosen_filter_and_stays_as_typed(viewer, records):
+    dead = {
+        tenant: str(records.dead(records.subscription("main", tenant=tenant).id, 1)[0])
+        for tenant in ("acme", "globex")
+    }
+    for query, tenants in {
+        "q=acme": ["acme"],
+        "q=acme&tenant=acme": ["acme"],
+        "q=acme&tenant=globex": [],
+        "q=acme/main&tenant=globex": [],
+        "q=invoice.paid&type=order.*": [],
+        "q=invoice.paid&type=invoice.*&tenant=globex": ["globex"],
+    }.items():
+        for path in ("/deliveries?", "/dlq?group=none&"):
+            page = viewer.get(path + query).text
+            assert [name for name, id_ in dead.items() if f"row-{id_}" in page] == tenants, query
+            typed = re.search(r'id="q"[^>]*value="([^"]*)"', page)[1]
+            assert typed == parse_qs(query)["q"][0]

@@ -201,6 +201,22 @@ def test_two_tabs_keep_their_tenants_and_forms_when_sessions_end(strict_page, se
     expect(frame.get_by_test_id("paused")).to_contain_text("moving house")
 
 
+def test_logging_out_of_the_application_takes_the_payload_off_the_screen(
+    strict_page, sender, origin
+):
+    page, records = strict_page, sender.records
+    page.allow(["401", "Unauthorized", "Error"])
+    (delivery,) = records.dead(records.subscription("shown", tenant="acme").id, 1)
+    records.give_payload(delivery, b'{"total": 7}')
+    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", delivery)
+    frame = embedded(page, f"{origin}/acme/webhooks")
+    frame.goto(frame.url.replace("subscriptions", f"events/{event}"))
+    expect(frame.get_by_test_id("payload")).to_be_visible()
+    page.route(f"{origin}/**", lambda route: route.fulfill(status=401))
+    end_sessions(records, "acme")
+    expect(frame.get_by_role("heading", name="You are logged out")).to_be_visible(timeout=20_000)
+
+
 def test_neither_an_outage_nor_back_blanks_the_frame(strict_page, sender, origin):
     page = strict_page
     page.allow(["ERR_FAILED"])
