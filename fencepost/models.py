@@ -333,6 +333,11 @@ class TrailRow:
         return (self.detail or {}).get("reason") == RECEIVER_CLOSED_EARLY_REASON
 
     @property
+    def is_restored(self) -> bool:
+        """Whether it is a success without a request: the state from before a stopped replay."""
+        return self.state == State.DELIVERED and self.http_status_code is None
+
+    @property
     def is_brought_forward(self) -> bool:
         """Whether it is a REPLAYED row that nobody asked for: a down endpoint came back."""
         detail = self.detail or {}
@@ -500,6 +505,11 @@ class Replay(BulkAction, _ReplayCounts):
     paused_parts: int = 0  # subscriptions for which it has paused itself
     waits_for: ReplayWait | None = None  # set while it runs, but none of its parts can go on
     seconds_left: float | None = None  # of its slowest moving part, if that is known
+
+    @property
+    def is_backfill(self) -> bool:
+        """Whether it makes the deliveries of events that a subscription has missed."""
+        return "missed_since" in self.filter
 
     @property
     def is_only_waiting(self) -> bool:

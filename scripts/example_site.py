@@ -42,7 +42,6 @@ from fencepost.worker.jobs import bulk, health, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
-from fencepost.worker.sending.claim import ReplayThrottle
 from fencepost.worker.sending.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.sending.prepare import DeliveryPreparer, PreparedDelivery
 from fencepost.worker.sending.send import SentAttemptContext, decide_attempt_outcome
@@ -201,10 +200,7 @@ class ExampleSite:
             sources.renew_source_leases(conn, [(lease, relay.current_status())], lease=_LEASE)
 
     def _run_bulk_actions(self) -> None:
-        throttle = ReplayThrottle(self._clock)
-        replays = bulk.BulkReplayStep(
-            self._db, worker_id=_WORKER, throttle=throttle, on_new=lambda: None, clock=self._clock
-        )
+        replays = bulk.BulkReplayStep(self._db, worker_id=_WORKER, on_new=lambda: None)
         _run_until_idle(replays, bulk.BulkDiscardStep(self._db))
 
     def _attempt_due_deliveries(self) -> None:

@@ -22,7 +22,6 @@ from fencepost.worker.jobs.retention import DeleteOldDeliveriesStep
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 from fencepost.worker.relay.leases import SourceLeasesStep
 from fencepost.worker.sending import heartbeat, routes
-from fencepost.worker.sending.claim import ReplayThrottle
 from fencepost.worker.sending.in_flight import LeaseRegistry
 
 SHARED_THREADS: Final = ("background", "upkeep", "alerts")
@@ -37,7 +36,6 @@ def list_jobs(
     keyring: Keyring,
     clock: Callable[[], float],
     in_flight: LeaseRegistry,
-    throttle: ReplayThrottle,
     on_due: Callable[[], None],
     checks: payload_checks.PayloadSchemaCheckStep,
     choices: StepFunction,
@@ -53,9 +51,7 @@ def list_jobs(
     alert_seconds = alerts.EVALUATION_INTERVAL.total_seconds()
     rollup_seconds = upkeep.STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
 
-    replays = bulk.BulkReplayStep(
-        db, worker_id=worker_id, throttle=throttle, on_new=on_due, clock=clock
-    )
+    replays = bulk.BulkReplayStep(db, worker_id=worker_id, on_new=on_due)
     rollups = upkeep.StatisticsRollupStep(db, keep=keep)
     recounts = upkeep.CountDeadLettersStep(db)
     erasure = partial(upkeep.erase_removed_tenants, db, BatchSize(), clock=clock)
@@ -94,8 +90,8 @@ def list_jobs(
         Job("schema checks", checks, "checks", every=payload_checks.IDLE_POLL_SECONDS),
         Job("settings", choices, "settings", every=REREAD_SECONDS, in_any_environment=True),
         Job("reaper", reaper, "reaper", every=reaper.interval, idle=300),
+        Job("replays", replays, "replays", every=bulk.IDLE_POLL_SECONDS, idle=300),
         # Jobs with heavy statements share a thread, which leaves CPU for live traffic.
-        Job("replays", replays, "background", every=bulk.IDLE_POLL_SECONDS, idle=300),
         # Monitoring watches the age of the statistics, so it stays under half a minute.
         Job("statistics", rollups, "background", every=rollup_seconds, idle=25),
         Job("discards", bulk.BulkDiscardStep(db), "background", every=1, idle=300),

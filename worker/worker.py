@@ -185,7 +185,7 @@ class Worker:
             clock=monotonic_seconds,
         )
         self._sources = self._make_source_leases(keyring, endpoint_keyring)
-        job_loops = self._make_job_loops(self._list_jobs(keyring, throttle))
+        job_loops = self._make_job_loops(self._list_jobs(keyring))
         self._sources.wake = job_loops["sources"].wake
         self._loops_stopped_first = [
             self._claim_loop,
@@ -242,7 +242,7 @@ class Worker:
             clock=monotonic_seconds,
         )
 
-    def _list_jobs(self, keyring: Keyring, throttle: ReplayThrottle) -> list[Job]:
+    def _list_jobs(self, keyring: Keyring) -> list[Job]:
         reaper = ExpiredLeaseReaper(
             self._upkeep_db,
             worker_id=self.worker_id,
@@ -259,7 +259,6 @@ class Worker:
             keyring=keyring,
             clock=monotonic_seconds,
             in_flight=self.in_flight,
-            throttle=throttle,
             on_due=self._wake_claim_loop,
             checks=self._payload_checks,
             choices=self._reread_choices,

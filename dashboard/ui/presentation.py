@@ -253,6 +253,7 @@ TRAIL_ROW_STYLES: Final[Mapping[str, StateStyle]] = {
     Fact.FAILED: StateStyle("failed", "warn", "cross"),
     Fact.LEASE_EXPIRED: StateStyle("lease expired", "fenced", "clock"),
     Fact.RELEASED: StateStyle("released", "quiet", "back"),
+    Fact.WITHDRAWN: StateStyle("withdrawn", "quiet", "back"),
     Fact.REPLAYED: StateStyle("replayed", "busy", "replay"),
     Fact.DISCARDED: StateStyle("discarded", "quiet", "bin"),
     FENCED_OUT_LABEL: StateStyle("fenced out", "fenced", "noentry"),

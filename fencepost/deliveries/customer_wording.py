@@ -73,6 +73,8 @@ _HINTS_BY_ERROR_MESSAGE: Final = {
 }
 """The same, with what a proxy of ours or our missing authorities can cause too."""
 _TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
+    Fact.WITHDRAWN: "The replay was stopped before it was sent",
+    State.DELIVERED: "It stays delivered",
     State.RECEIVED: "The event was created",
     State.ENCRYPTED: "It was queued for your endpoint",
     State.LEASED: "We prepared the request",
@@ -177,7 +179,7 @@ def describe_trail_row(row: TrailRow) -> str:
             text = f"Your endpoint had missed this event of {at}"
         case State.ATTEMPTED:
             text = f"We tried to send it to {detail.get('url', 'your server')}"
-        case State.DELIVERED | Fact.FAILED:
+        case State.DELIVERED | Fact.FAILED if not row.is_restored:
             text = _describe_trail_row_outcome(row)
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
             was_asked = detail.get("reason") in {"retry_after", "endpoint_back"}

@@ -60,6 +60,7 @@ _NO_OAUTH2_TOKEN_TEXT: Final = (
     "no request was sent to the endpoint, because there was no OAuth2 token"  # noqa: S105
 )
 _DLQ_REASON_PHRASES: Final[Mapping[str, str]] = {
+    "replay_stopped": "Its backfill was stopped before it was sent",
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
     **{
@@ -297,7 +298,7 @@ def _describe_why_queued(timeline: Timeline) -> str:  # noqa: PLR0911 - one retu
             return f"The lease of {worker} expired without an outcome. That uses no attempt."
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
             return _explain_encryption_key_wait(timeline, fact_row)
-        case Fact.RELEASED:
+        case Fact.RELEASED | Fact.WITHDRAWN:
             return f"{describe_trail_row(fact_row)}."
         case Fact.REPLAYED if fact_row.is_brought_forward:
             return "Its retry was brought forward because the endpoint may be back."
@@ -533,7 +534,8 @@ def _describe_releases(rows: Iterable[TrailRow]) -> Iterator[str]:
 
 
 def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
-    action_rows = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
+    actions = (Fact.REPLAYED, Fact.DISCARDED, Fact.WITHDRAWN)
+    action_rows = [row for row in rows if row.state in actions]
     action_rows = [row for row in action_rows if not row.is_brought_forward]
     for row in action_rows[-_MAX_ATTEMPTS_OR_ACTIONS_SHOWN:]:
         yield f"{describe_trail_row(row)}."
@@ -665,6 +667,8 @@ def _describe_failure_row(row: TrailRow, detail: Mapping[str, object]) -> str:
 def _describe_retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
     delay = detail.get("delay_ms")
     delay_ms = delay if isinstance(delay, int | float) else 0
+    if detail.get("restored"):
+        return "Back on its retry schedule"
     if delay_ms <= 0:
         return "Rescheduled, due immediately"
     why = _RETRY_REASON_PHRASES.get(str(detail.get("reason")))
@@ -674,7 +678,9 @@ def _describe_retried(detail: Mapping[str, object], before: TrailRow | None) -> 
     return f"Rescheduled for +{format_duration(delay_ms)}{suffix}"
 
 
-def _describe_delivered(row: TrailRow, _: Mapping[str, object]) -> str:
+def _describe_delivered(row: TrailRow, detail: Mapping[str, object]) -> str:
+    if detail.get("restored"):
+        return "Delivered, as before the replay"
     status = row.http_status_code and format_status_with_phrase(row.http_status_code)
     text = f"HTTP {status}{_latency_suffix(row)}"
     if not row.error_message:
@@ -722,6 +728,11 @@ def _describe_discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
     return f"Discarded by {operator}{_after_colon(detail.get('reason'))}"
 
 
+def _describe_withdrawn(_: TrailRow, detail: Mapping[str, object]) -> str:
+    replay = f"replay {detail['replay_id']}" if detail.get("replay_id") else "its replay"
+    return f"Withdrawn unsent, because {replay} was stopped"
+
+
 def _after_colon(text: object) -> str:
     return f": {text}" if text else ""
 
@@ -738,6 +749,7 @@ _DESCRIBER_BY_STATE: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]
     Fact.RELEASED: _describe_released,
     Fact.REPLAYED: _describe_replayed,
     Fact.DISCARDED: _describe_discarded,
+    Fact.WITHDRAWN: _describe_withdrawn,
 }
 
 

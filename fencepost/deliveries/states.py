@@ -27,6 +27,7 @@ class Fact(StrEnum):
     RELEASED = "RELEASED"
     REPLAYED = "REPLAYED"
     DISCARDED = "DISCARDED"
+    WITHDRAWN = "WITHDRAWN"
 
 
 class Cause(StrEnum):
@@ -47,6 +48,9 @@ class Cause(StrEnum):
     SEND_NOW = "SEND_NOW"
     REPLAY = "REPLAY"
     DISCARD = "DISCARD"
+    RESTORE_DEAD = "RESTORE_DEAD"
+    RESTORE_DELIVERED = "RESTORE_DELIVERED"
+    RESTORE_RETRY = "RESTORE_RETRY"
 
 
 MEANINGS: Final[Mapping[State | Fact, str]] = MappingProxyType(
@@ -63,6 +67,7 @@ MEANINGS: Final[Mapping[State | Fact, str]] = MappingProxyType(
         Fact.RELEASED: "the worker released it without sending",
         Fact.REPLAYED: "an operator replayed it or sent it early",
         Fact.DISCARDED: "an operator, a worker or its filter discarded it",
+        Fact.WITHDRAWN: "its replay was stopped before it was sent",
     }
 )
 
@@ -84,6 +89,9 @@ CAUSES: Final[Mapping[Cause, str]] = MappingProxyType(
         Cause.SEND_NOW: "an operator moved the next attempt forward",
         Cause.REPLAY: "an operator replayed it",
         Cause.DISCARD: "an operator discarded it",
+        Cause.RESTORE_DEAD: "a stopped replay or backfill did not send it",
+        Cause.RESTORE_DELIVERED: "a stopped replay did not send it again",
+        Cause.RESTORE_RETRY: "a stopped replay did not send it early",
     }
 )
 
@@ -142,6 +150,10 @@ TRANSITIONS: Final[Mapping[tuple[State, Cause], Move]] = MappingProxyType(
         (State.ENCRYPTED, Cause.DISCARD): _move(State.DLQ, Fact.DISCARDED),
         (State.RETRIED, Cause.DISCARD): _move(State.DLQ, Fact.DISCARDED),
         (State.DLQ, Cause.DISCARD): _move(State.DLQ, Fact.DISCARDED),
+        (State.ENCRYPTED, Cause.RESTORE_DEAD): _move(State.DLQ, Fact.WITHDRAWN),
+        (State.RETRIED, Cause.RESTORE_DEAD): _move(State.DLQ, Fact.WITHDRAWN),
+        (State.RETRIED, Cause.RESTORE_DELIVERED): _move(State.DELIVERED, Fact.WITHDRAWN),
+        (State.RETRIED, Cause.RESTORE_RETRY): _move(State.RETRIED, Fact.WITHDRAWN),
     }
 )
 """The source of the database guards, worker decisions, dashboard buttons and state diagram."""

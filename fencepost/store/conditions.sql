@@ -98,6 +98,10 @@ AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
 -- name: is_local_error(row)
 {row}.state = 'FAILED' AND {row}.detail ->> 'class' = 'local_error'
 
+-- name: is_restored(row)
+-- Whether this trail row only repeats the state from before a replay that was stopped. It is no new success or death.
+({row}.detail ? 'restored') IS TRUE
+
 -- name: ends_no_replay(row)
 -- Whether the attempt that this trail row ends is not one that a replay asked for.
 (SELECT e.state FROM webhook_delivery_attempts e

@@ -142,13 +142,13 @@ AND (SELECT a.state NOT IN ('DELIVERED', 'DLQ') FROM {trail_rows}
       ORDER BY a.seq DESC LIMIT 1)
 
 -- name: is_counted_as_delivered
-a.state = 'DELIVERED'
+a.state = 'DELIVERED' AND b.state <> 'WITHDRAWN'
 
 -- name: is_counted_as_failed
 a.state = 'RETRIED' AND b.state = 'FAILED' AND ({is_local_error(b)}) IS NOT TRUE
 
 -- name: is_counted_as_dead
-a.state = 'DLQ' AND b.state <> 'DISCARDED'
+a.state = 'DLQ' AND b.state NOT IN ('DISCARDED', 'WITHDRAWN')
 
 -- name: is_counted_as_replayed
 a.state = 'REPLAYED' AND ({is_brought_forward(a)}) IS NOT TRUE
@@ -163,7 +163,7 @@ AND {ends_no_replay(a)} AND (SELECT {cause} FROM {earlier_outcome(a)}) IS TRUE
 a.state = 'LEASE_EXPIRED'
 
 -- name: is_counted_as_total
-a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'
+a.state IN ('DELIVERED', 'DLQ') AND b.state NOT IN ('DISCARDED', 'WITHDRAWN')
 AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detail ->> 'backfill' IS NULL)
        FROM webhook_delivery_attempts e WHERE e.delivery_id = a.delivery_id AND e.seq < a.seq
      HAVING NOT bool_or(e.state = 'REPLAYED' AND ({is_brought_forward(e)}) IS NOT TRUE))

@@ -4,7 +4,7 @@ Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, bulk action
 and their views, for catalog changes.
 """
 
-from fencepost.store.schema import execute_in_views, execute_sql
+from fencepost.store.schema import execute_in_views, execute_sql, state_lists
 
 revision = "0143"
 down_revision = "0142"
@@ -17,6 +17,8 @@ def upgrade() -> None:
     execute_sql("0143_functions.sql", "0143_fleet.sql", "0143_transactions.sql")
     execute_in_views("0143_views.sql")
     execute_sql("0143_shut_out.sql")
+    execute_sql().execute(state_lists())
+    execute_sql("0143_replays.sql")
     execute_sql("0143_secrets.sql")
     execute_sql("0136_schedules.sql")  # for the subscriptions that were added since
     # These amend the tenants' views as they then stand, so they come last.

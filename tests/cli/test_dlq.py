@@ -16,12 +16,12 @@ import pytest
 from fencepost import operations
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect
-from fencepost.store.sending.replays import lock_due_replay, run_replay_batch
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands
 from support.receiver import Receiver
 from support.records import Records
+from support.transitions import take_turns
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -35,10 +35,7 @@ def worker(records: Records, db_url: str) -> Iterator[None]:
     def work() -> None:
         with connect(db_url, role="worker") as conn:
             while not done.wait(0.02):
-                with conn.transaction():
-                    replay = lock_due_replay(conn)
-                    if replay is not None:
-                        run_replay_batch(conn, replay, 2)
+                take_turns(conn)
 
     thread = threading.Thread(target=work)
     thread.start()
@@ -290,12 +287,7 @@ def test_replay_skips_dead_letters_that_arrive_after_the_draft(
     )
     records.dead(shop.id, 1)
     with connect(fencepost.db_url or "", role="worker") as conn:
-        while True:
-            with conn.transaction():
-                replay = lock_due_replay(conn)
-                if replay is None:
-                    break
-                run_replay_batch(conn, replay, 10)
+        take_turns(conn)
     running.join()
     assert counts(records) == {"RETRIED": 2, "DLQ": 1}
 

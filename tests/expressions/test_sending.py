@@ -25,7 +25,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
-from support.transitions import LEASE
+from support.transitions import LEASE, take_turn
 from support.waiting import Clock
 from support.workers import SteppedWorker
 
@@ -348,12 +348,9 @@ def test_events_filtered_out_of_a_backfill_do_not_count_as_failures(db, add, sen
     with db.transaction():
         draft = backfills.draft_backfill(db, add(filter=LARGE), since, actor="dana")
         replays.start_replay(db, draft.id, actor="dana", confirm=100, reason="new endpoint")
-    with db.transaction():
-        replays.run_replay_batch(db, replays.lock_due_replay(db), 90)
+    take_turn(db, draft.id, 90)
     assert len(work()) == 9
-    with db.transaction():
-        replays.update_replay_counters(db)
-        replays.pause_failing_replays(db, worker_id="w")
+    take_turn(db, draft.id)
     counts = db.execute("SELECT paused_reason, delivered, failed, passed_on FROM webhook_replays")
     assert counts.fetchall() == [(None, 9, 0, 81)]
 

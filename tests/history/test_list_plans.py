@@ -31,6 +31,7 @@ from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.statistics import backlog, dead_groups, endpoints
 from support.factories import make_subscription, stop_time
 from support.postgres import Explained
+from support.transitions import take_turn
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 
@@ -311,9 +312,10 @@ def test_replay_batches_do_not_get_more_expensive_as_the_replay_advances(
     run = replays.start_replay(conn, draft.id, actor="a")
     explained.plans.clear()
     costs = []
-    while run.state == "RUNNING":
+    while run.remaining:
+        conn.execute("DELETE FROM webhook_replay_queue WHERE is_handed_over")  # as if attempted
         before = explained.blocks()
-        run = replays.run_replay_batch(conn, run)
+        run = take_turn(conn, run.id)
         costs.append(explained.blocks() - before)
     assert run.requeued == draft.eligible > 0
     assert explained.whole_tables() == []

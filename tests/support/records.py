@@ -28,7 +28,6 @@ from fencepost.store.access import identities, logins
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
 from fencepost.store.schema import head_revision
-from fencepost.store.sending import replays
 from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     claim_due_deliveries,
@@ -40,6 +39,7 @@ from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_spec
 from support import factories
+from support.transitions import take_turns
 
 PASSWORD = "correct horse battery staple"
 _PASSWORD_HASH = hash_password(PASSWORD)
@@ -286,16 +286,12 @@ class Records:
             deliveries.discard_delivery(self.conn, delivery_id, actor="test")
 
     def requeue(self) -> None:
-        """Run all active replays. Rate-limited ones advance by one second."""
-        with self.conn.transaction():
-            while (found := replays.lock_due_replay(self.conn)) is not None:
-                replays.run_replay_batch(self.conn, found)
+        """Hand over what replays have left. Rate-limited ones advance by one second."""
+        take_turns(self.conn)
 
     def count_outcomes(self) -> None:
-        """Count the outcomes of requeued deliveries, and pause replays that are failing."""
-        with self.conn.transaction():
-            replays.update_replay_counters(self.conn)
-            replays.pause_failing_replays(self.conn, worker_id="worker-a")
+        """Count the outcomes of requeued deliveries, and pause the parts that are failing."""
+        take_turns(self.conn)
 
     def beat(self, worker: str = "worker-a") -> None:
         """Record a worker's heartbeat."""

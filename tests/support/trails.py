@@ -171,6 +171,7 @@ def circumstances(now: float, **more: Any) -> SendingConditions:
 
 # Random trails and their expected statistics
 
+_CLOSED_UNSENT = frozenset({Fact.DISCARDED, Fact.WITHDRAWN})
 _ENDS_BY_FAILURE = frozenset({Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE})
 
 
@@ -194,7 +195,8 @@ class Walker:
         self.at += timedelta(microseconds=int(10 ** self.chance.uniform(0, 11)))
         self.state = move.to
         self.attempts += cause is Cause.ATTEMPT
-        return [self._row(row, self._detail(row, cause)) for row in move.rows]
+        restored = {"restored": True} if Fact.WITHDRAWN in move.rows else {}
+        return [self._row(row, self._detail(row, cause) | restored) for row in move.rows]
 
     def _row(self, state: State | Fact, detail: dict[str, Any]) -> tuple[Any, ...]:
         self.seq += 1
@@ -247,7 +249,7 @@ class ExpectedStats:
             is_tried = any(map(_is_counted_outcome, trail[: after.seq - 1]))
             self._count(before, after, is_replay=was_replay, is_tried=is_tried)
             self._divide(before, after)
-            finishes = after.state in FINISHED and before.state != Fact.DISCARDED
+            finishes = after.state in FINISHED and before.state not in _CLOSED_UNSENT
             if finishes and not any(map(_is_replay, trail[: after.seq])):
                 took = after.created_at - trail[0].created_at
                 self.durations["total"].append(took / timedelta(milliseconds=1))
@@ -258,6 +260,8 @@ class ExpectedStats:
         return durations[math.ceil(share * len(durations)) - 1]
 
     def _count(self, before: TrailRow, after: TrailRow, *, is_replay: bool, is_tried: bool) -> None:
+        if before.state == Fact.WITHDRAWN:
+            return
         if after.state == Fact.FAILED and not _is_counted_outcome(after):
             return
         self.counts["received"] += after.state == State.ENCRYPTED

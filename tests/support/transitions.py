@@ -1,17 +1,18 @@
 """Moves deliveries to any state using the worker's own statements."""
 
-import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 
 import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
+from fencepost.deliveries import replay_pacing
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import FAILURES_TO_OPEN_INCIDENT
@@ -19,7 +20,7 @@ from fencepost.models import ErrorClass, Lease, Replay
 from fencepost.store.health import alerts, tracking
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery
-from fencepost.store.sending import bulk, replays
+from fencepost.store.sending import bulk, replay_turns, replays
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
     FreeWorkerCapacity,
@@ -36,7 +37,6 @@ from fencepost.store.statistics.rollups import (
 from fencepost.worker.jobs.bulk import BulkReplayStep
 from fencepost.worker.jobs.health import TrackIncidentsStep
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.sending.claim import ReplayThrottle
 from support import WITHOUT_ROLES
 from support.factories import pass_time
 from support.waiting import eventually
@@ -151,15 +151,45 @@ DANA, EVE = "user dana", "user eve"
 
 
 def make_step(link: ReconnectingDbConnection) -> BulkReplayStep:
-    """Build a step whose clock advances a minute per reading, so it always counts outcomes."""
-    minutes = itertools.count()
-    return BulkReplayStep(
-        link,
-        worker_id="w-1",
-        throttle=ReplayThrottle(lambda: 0.0),
-        on_new=lambda: None,
-        clock=lambda: 60.0 * next(minutes),
-    )
+    return BulkReplayStep(link, worker_id="w-1", on_new=lambda: None)
+
+
+def wide_windows() -> AbstractContextManager[object]:
+    """Let replays hand over as much as to an endpoint that is known to be fast."""
+    return patch.object(replay_pacing, "FIRST_WINDOW", replay_pacing.MAX_WINDOW)
+
+
+def take_turn(conn: Connection[Any], replay_id: UUID, limit: int | None = None) -> Replay:
+    """Give a replay one turn with wide windows, whether or not it is due."""
+    with conn.transaction(), wide_windows():
+        replay = bulk.lock_action(conn, Replay, replay_id)
+        conn.execute(
+            "UPDATE webhook_replay_parts SET next_batch_at = '-infinity'"
+            " WHERE replay_id = %s AND next_batch_at IS NOT NULL",
+            (replay_id,),
+        )
+        return replay_turns.run_turn(conn, replay, worker_id="worker-a", limit=limit).replay
+
+
+def take_turns(conn: Connection[Any]) -> None:
+    """Give replays turns with wide windows, until none is due."""
+    with conn.transaction(), wide_windows():
+        while replay := replay_turns.lock_due_replay(conn):
+            replay_turns.run_turn(conn, replay, worker_id="worker-a")
+
+
+def deliver_replayed(conn: Connection[Any]) -> None:
+    """Run all replays to their end, with endpoints that accept everything at once."""
+    query = "SELECT delivery_id FROM webhook_replay_queue WHERE is_handed_over"
+    while True:
+        take_turns(conn)
+        with conn.transaction():
+            ids = [id_ for (id_,) in conn.execute(query)]
+            if not ids:
+                return
+            leases = attempt(conn, ids)
+            assert leases, "a replay's deliveries cannot be claimed"
+            _settle(conn, leases, Cause.SUCCEED, status=200, latency_ms=80)
 
 
 def draft(
@@ -187,11 +217,13 @@ def start(db: Connection[Any], found: Replay, **more: Any) -> Replay:
 
 
 def finish(db: Connection[Any], step: BulkReplayStep, found: Replay) -> Replay:
+    """Hand over all of a replay's deliveries. It stays RUNNING until they have had attempts."""
     now = found
     for _ in range(50):
-        step()
+        with wide_windows():
+            step()
         now = bulk.get_bulk_action(db, Replay, found.id)
-        if now.state == "DONE":
+        if not now.remaining:
             return now
     raise AssertionError(now)
 

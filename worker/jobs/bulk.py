@@ -4,9 +4,7 @@ Every worker runs them. The lock on the bulk action's row assigns each batch to 
 """
 
 import logging
-import math
 from collections.abc import Callable
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
@@ -18,36 +16,34 @@ from psycopg import Connection
 from fencepost.errors import FencepostError
 from fencepost.models import BulkAction, Discard
 from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
-from fencepost.store.sending import bulk_batches, discards, replays, unsent
+from fencepost.store.sending import bulk_batches, discards, replay_turns, unsent
+from fencepost.store.sending.replay_turns import Turn
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.jobs.batch_size import BatchSize
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
-from fencepost.worker.sending.claim import ReplayThrottle
 
 log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 1.0
-"""How often to poll for new replays. A pause or cancel takes effect at the next batch."""
+"""How often to poll for new replays."""
 
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
 
-REPLAY_RECOUNT_INTERVAL_SECONDS = 0.5
-"""How often the outcomes of requeued deliveries are counted."""
-
-PAUSE_TO_BATCH_TIME_RATIO = 0.2
-"""Pause after a full-speed batch, as a fraction of its duration, while there is live traffic."""
+TOP_UP_SECONDS: Final = 0.2
+QUICK_TOP_UP_SECONDS: Final = 0.02
+"""How often replays get a turn: usually, and while their endpoints take all that they are given."""
 
 SLOW_DISCARD_LOOKS: Final = 200_000
 """How many deliveries a batch of a discard reads, once one of its batches has timed out."""
 
 
-def run_next_batch[BulkActionT: BulkAction](
+def run_or_fail[BulkActionT: BulkAction, ResultT](
     conn: Connection[Any],
     action: BulkActionT,
-    run_batch: Callable[[Connection[Any], BulkActionT], BulkActionT],
-) -> BulkActionT:
-    """Run the next batch of a locked bulk action, or mark the action FAILED if it cannot run."""
+    run_batch: Callable[[Connection[Any], BulkActionT], ResultT],
+) -> ResultT | None:
+    """Run the next batch of a locked bulk action. If it cannot run, mark the action FAILED."""
     try:
         with conn.transaction():
             return run_batch(conn, action)
@@ -57,73 +53,57 @@ def run_next_batch[BulkActionT: BulkAction](
         failure = " ".join(str(error).split())[:300]
         log.exception("%s.failed id=%s", action.thing, action.id)
         bulk_batches.mark_action_failed(conn, action, failure)
-        return replace(action, state="FAILED", failure=failure)
+        return None
 
 
 class BulkReplayStep:
-    """Runs bulk replays, a batch at a time, and calls ``on_new`` when deliveries can be claimed."""
+    """Gives each due replay a turn, and calls ``on_new`` when deliveries can be claimed."""
 
     def __init__(
-        self,
-        db: ReconnectingDbConnection,
-        *,
-        worker_id: str,
-        throttle: ReplayThrottle,
-        on_new: Callable[[], None],
-        clock: Callable[[], float],
+        self, db: ReconnectingDbConnection, *, worker_id: str, on_new: Callable[[], None]
     ) -> None:
         self._db = db
         self._worker_id = worker_id
-        self._throttle = throttle
         self._on_new = on_new
-        self._clock = clock
-        self._counted_at = -math.inf
         self._size = BatchSize()
+        self._pause = TOP_UP_SECONDS
 
     def __call__(self) -> float:
-        """Run one batch and return the seconds until the next."""
+        """Take the turns that are due, and return the seconds until the next."""
+        turns: list[Turn] = []
         with self._db.borrow() as conn:
-            work = replays.read_pending_replay_work(conn)
-            if (
-                work.has_outcomes
-                and self._clock() - self._counted_at >= REPLAY_RECOUNT_INTERVAL_SECONDS
-            ):
-                self._recount_and_pause_failing(conn)
-            if work.due_in is None:
-                self._throttle.stop_throttling()
+            if not replay_turns.has_replay_work(conn):
                 return IDLE_POLL_SECONDS
-            if work.due_in > 0:
-                return min(work.due_in, IDLE_POLL_SECONDS)
-            began = self._clock()
-            with self._size.up_to(replays.MAX_REPLAY_BATCH_SIZE) as rows, conn.transaction():
-                set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
-                before = replays.lock_due_replay(conn)
-                if before is None:  # another worker has taken the due replay
-                    return IDLE_POLL_SECONDS
-                after = run_next_batch(
-                    conn, before, partial(replays.run_replay_batch, maximum=rows)
-                )
-            rests = after.rate_per_second is None and replays.has_live_traffic(conn)
-        if after.state == "RUNNING" and after.rate_per_second is None:
-            self._throttle.start_throttling()
+            while turn := self._take_turn(conn, after=turns[-1].replay.id if turns else None):
+                turns.append(turn)
+                if turn.has_released:
+                    self._on_new()
+        if any(turn.has_more_now for turn in turns):
+            return 0.0
+        if any(turn.had_run_dry for turn in turns):
+            self._pause = QUICK_TOP_UP_SECONDS
         else:
-            self._throttle.stop_throttling()
-        if self._throttle.may_claim_replays:
-            self._on_new()
-        if after.state == "DONE":
-            log.info(
-                "replay.done id=%s requeued=%d skipped=%d", after.id, after.requeued, after.skipped
-            )
-        return PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began) if rests else 0.0
+            self._pause = min(2 * self._pause, TOP_UP_SECONDS)
+        return self._pause
 
-    def _recount_and_pause_failing(self, conn: Connection[Any]) -> None:
-        """Count outcomes, and pause replays whose receivers are still failing."""
-        self._counted_at = self._clock()
-        with conn.transaction():
-            replays.update_replay_counters(conn)
-            paused = replays.pause_failing_replays(conn, worker_id=self._worker_id)
-        for id_, reason in paused:
-            log.warning("replay.paused id=%s reason=%s", id_, reason)
+    def _take_turn(self, conn: Connection[Any], *, after: UUID | None) -> Turn | None:
+        with self._size.up_to(replay_turns.MAX_DELIVERIES_PER_TURN) as limit, conn.transaction():
+            set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
+            before = replay_turns.lock_due_replay(conn, after)
+            if before is None:
+                return None
+            run = partial(replay_turns.run_turn, worker_id=self._worker_id, limit=limit)
+            turn = run_or_fail(conn, before, run) or Turn(before)
+        for subscription_id, reason in turn.paused.items():
+            log.warning(
+                "replay.paused id=%s subscription=%s reason=%s", before.id, subscription_id, reason
+            )
+        if turn.replay.state == "DONE" != before.state:
+            log.info(
+                "replay.done id=%s requeued=%d skipped=%d",
+                before.id, turn.replay.requeued, turn.replay.skipped,
+            )  # fmt: skip
+        return turn
 
 
 class BulkDiscardStep:
@@ -147,7 +127,7 @@ class BulkDiscardStep:
                     return USUAL_PAUSE
                 self._last_id = before.id
                 counts = unsent.read_counts(conn, before)
-                after = run_next_batch(conn, before, self._run_batch)
+                after = run_or_fail(conn, before, self._run_batch) or before
                 is_waiting = after == before and unsent.read_counts(conn, after) == counts
         if after.state == "DONE":
             log.info(

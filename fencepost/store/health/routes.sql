@@ -25,7 +25,7 @@ SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
                (max(ARRAY[a.delivery_id]))[1] AS delivery_id
           FROM webhook_delivery_attempts a
          WHERE ((a.written_in >= %(upto)s AND a.written_in < %(stop)s) OR a.written_in = ANY (%(pending)s::bigint[]))
-           AND a.state IN ('FAILED', 'DELIVERED')
+           AND a.state IN ('FAILED', 'DELIVERED') AND NOT {is_restored(a)}
          GROUP BY 1, 2, 3, 4) o
 
 -- name: list_silent_endpoints

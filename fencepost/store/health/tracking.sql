@@ -38,7 +38,7 @@ ends AS MATERIALIZED (
     SELECT a.delivery_id, a.seq, a.state, a.created_at AS at, a.http_status_code AS status,
            CASE WHEN a.state <> 'DELIVERED' THEN a.detail END AS detail
       FROM fresh a
-     WHERE a.state IN ('FAILED', 'DELIVERED', 'DISCARDED')
+     WHERE a.state IN ('FAILED', 'DELIVERED', 'DISCARDED') AND NOT {is_restored(a)}
        AND a.created_at >= (SELECT coalesce(p.begun_at, '-infinity') FROM webhook_incident_progress p)
 ),
 progress AS (

@@ -34,6 +34,7 @@ SELECT d.id
 
 -- name: older_than_limit
 -- A bulk replay skips what was discarded since its draft, so its subscriptions wait for it.
+-- They wait only so long for a paused replay or part, and not at all for a part that waits for something else.
 SELECT d.id
   FROM webhook_dead_groups g
  CROSS JOIN LATERAL ({dead_letters_of_group({border})}) d
@@ -42,8 +43,8 @@ SELECT d.id
        SELECT p.subscription_id
          FROM webhook_replays r
          JOIN webhook_replay_parts p ON p.replay_id = r.id AND p.next_batch_at IS NOT NULL
-        WHERE r.state = 'RUNNING'
-           OR (r.state = 'PAUSED' AND r.created_at > {border})
+        WHERE (r.state = 'RUNNING' AND p.waits_for IS NULL AND p.paused_reason IS NULL)
+           OR (r.state IN ('RUNNING', 'PAUSED') AND p.waits_for IS NULL AND r.created_at > {border})
            OR (r.state = 'DRAFT' AND r.created_at > (SELECT fencepost_now() - %(draft_lifetime)s)))
 
 -- name: list_erased_events

@@ -7,20 +7,20 @@ from uuid import UUID
 
 import psycopg
 from psycopg import Connection, sql
-from psycopg.rows import class_row
+from psycopg.rows import tuple_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import format_time_bound
+from fencepost.deliveries.replay_pacing import Part
 from fencepost.errors import InvalidInputError
 from fencepost.events import glob_to_sql_like
 from fencepost.models import Replay, Subscription
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.history.audit import require_transaction, validate_action_reason
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import read_database_time
+from fencepost.store.rows import fetch_value, read_database_time
 from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
-from fencepost.store.sending.bulk_batches import ReplayPartCursor
 
 _PASSED_BY_SQL = load_named_statements(
     "health/accounts.sql", patterns_while_off="%(drafted_patterns)s::text[]"
@@ -31,7 +31,6 @@ _SQL = load_named_statements(
     was_meant_for_subscription=_PASSED_BY_SQL.was_meant_for_subscription,
     can_be_sent_now=_PASSED_BY_SQL.can_be_sent_now,
 )
-_REPLAY_SQL = load_named_statements("sending/replays.sql")
 
 BACKFILL_EVENTS_PER_BATCH: Final = 1000
 """How many events one batch of a backfill scans for missing deliveries."""
@@ -123,27 +122,27 @@ def _backfill_sql_params(
     }
 
 
-def run_backfill_batch(
-    conn: Connection[Any], replay: Replay, part: ReplayPartCursor, limit: int
-) -> Replay:
-    """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
-    query = sql.SQL(f"{_SQL.run_backfill_batch}\n{_REPLAY_SQL.update_replay_progress}").format(
+def run_backfill_batch(conn: Connection[Any], replay: Replay, part: Part, limit: int) -> None:
+    """Make and hand over a backfill's next deliveries, up to the confirmed count.
+
+    If it is locked out, it makes none, and the part's next turn tries again.
+    """
+    query = sql.SQL(_SQL.run_backfill_batch).format(
         range_condition=sql.SQL(_SQL.backfill_range_condition),
         wanted_query=_wanted_events_sql(replay.filter, _SQL.no_condition),
-        columns=bulk.action_columns_sql(Replay, "r"),
     )
+    remaining = part.eligible - part.listed
     params: dict[str, object] = {
         "replay_id": replay.id,
         "subscription_id": part.subscription_id,
-        "after": part.last_id or UUID(int=0),
         "drafted_at": replay.created_at,
         "drafted_by_tenant": replay.tenant,
-        "remaining": replay.remaining,
-        "limit": min(limit, replay.remaining),
+        "remaining": remaining,
+        "limit": min(limit, remaining),
         "looks": BACKFILL_EVENTS_PER_BATCH,
     }
     try:
-        with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
+        with conn.transaction(), conn.cursor(row_factory=tuple_row) as cur:
             conn.execute(_SQL.lock_retention)
             conn.execute(_SQL.lock_discard_rules)
             conn.execute(_SQL.lock_backfill_subscription, params)
@@ -151,11 +150,12 @@ def run_backfill_batch(
             params |= _backfill_sql_params(sub, replay.filter)
             is_of_incident = _PASSED_BY_FILTER_KEY in replay.filter
             if is_of_incident and conn.execute(_SQL.is_any_event_awaiting_fan_out, params).rowcount:
-                conn.execute(_SQL.postpone_backfill, params)
-                return replay
+                return
+            params["after"] = fetch_value(conn, _SQL.read_backfill_cursor, params) or UUID(int=0)
             # Do not prepare the statement: the right index depends on the tenant.
-            (updated_replay,) = cur.execute(query, params, prepare=False)
-            return updated_replay
+            ((made, is_through, is_last),) = cur.execute(query, params, prepare=False)
     except psycopg.errors.LockNotAvailable:
-        conn.execute(_SQL.postpone_backfill, params)
-        return replay
+        return
+    part.record_listing(made, is_last=is_last)
+    part.record_handover(made, replay.rate_per_second)
+    part.has_more_now |= is_through and not is_last

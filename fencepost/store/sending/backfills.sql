@@ -89,11 +89,11 @@ SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_discard_rules', 0)
 -- and a tenant's removal locks them in the opposite order.
 SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAIT
 
--- name: postpone_backfill
-UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 second' WHERE replay_id = %(replay_id)s
+-- name: read_backfill_cursor
+SELECT last_id FROM webhook_replay_parts WHERE replay_id = %(replay_id)s
 
 -- name: run_backfill_batch
--- Creates deliveries and their trails, and updates counters and cursor, in one statement.
+-- Creates deliveries and their trails, puts them into the replay's queue, and advances the cursor, in one statement.
 -- Each lookup of deliveries is a range in the order of one index,
 -- so that stale statistics cannot make another index look cheaper.
 WITH
@@ -183,7 +183,14 @@ made AS (
      -- Insert in event order, so that concurrent backfills cannot deadlock.
      ORDER BY h.id
         ON CONFLICT (event_id, subscription_id) DO NOTHING
-    RETURNING id
+    RETURNING id, event_type, position, moved_in
+),
+handed_over AS (
+    INSERT INTO webhook_replay_queue
+           (replay_id, subscription_id, is_handed_over, place, delivery_id, event_type, moved_in, handed_over_at,
+            attempt_count, fencing_token)
+    SELECT %(replay_id)s, %(subscription_id)s, true, m.position, m.id, m.event_type, m.moved_in, t.now, 0, 0
+      FROM made m CROSS JOIN t
 ),
 -- The trail's rows get the current time, so that the event's age does not count as a delivery delay.
 trail AS (
@@ -199,11 +206,14 @@ trail AS (
                                'sealed_by', h.sealed_by))) AS a(seq, state, detail)
      WHERE (h.delivery_id IN (SELECT id FROM made)) IS TRUE   -- IS TRUE forces a hashed subplan, whatever the estimates
 ),
--- Advance the backfill's cursor only when the scanned range has no eligible events left.
 done AS MATERIALIZED (
-    SELECT m.n AS requeued, NULL::timestamptz AS last_at, false AS is_at_end,
-           CASE WHEN p.is_through THEN (SELECT id FROM edge) END AS last_id,
-           m.n = %(remaining)s OR p.is_through AND NOT EXISTS (SELECT FROM edge) AS is_last
+    SELECT m.n, p.is_through, m.n = %(remaining)s OR p.is_through AND NOT EXISTS (SELECT FROM edge) AS is_last
       FROM (SELECT count(*) AS n FROM made) m
      CROSS JOIN (SELECT count(*) < %(limit)s AS is_through FROM picked) p
 ),
+-- Advance the backfill's cursor only when the scanned range has no eligible events left.
+advanced AS (
+    UPDATE webhook_replay_parts p SET last_id = e.id FROM edge e CROSS JOIN done b
+     WHERE p.replay_id = %(replay_id)s AND b.is_through
+)
+SELECT n, is_through, is_last FROM done

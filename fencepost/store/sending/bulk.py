@@ -20,7 +20,7 @@ from fencepost.deliveries.filters import DeliveryFilter, format_time_bound, pars
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.models import MAX_REPLAY_RATE_PER_SECOND, BulkAction
+from fencepost.models import MAX_REPLAY_RATE_PER_SECOND, BulkAction, Replay
 from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
@@ -46,8 +46,10 @@ _STATE_CHANGE_BY_COMMAND: Final[
     Mapping[PauseResumeOrCancel, tuple[list[str], Mapping[str, object]]]
 ] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
-    # Resuming clears the "recent" attempt outcomes, so old failures cannot pause the replay again.
-    "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
+    "resume": (
+        ["PAUSED", "RUNNING"],
+        {"state": "RUNNING", "paused_reason": None, "paused_parts": 0, "waits_for": None},
+    ),
     "cancel": (["DRAFT", "RUNNING", "PAUSED"], {"state": "CANCELLED"}),
 }
 """For pause, resume and cancel: the states that allow it, and the column values that it sets."""
@@ -296,13 +298,19 @@ def pause_resume_or_cancel[ActionT: BulkAction](
 ) -> ActionT:
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
+    A stopped replay withdraws what it has handed over and not sent (``webhook_follow_replay``).
+    Resuming also restarts the parts of a running replay that have paused themselves.
+
     Raises:
         ConflictError: the action's state does not allow the change.
     """
     from_states, values = _STATE_CHANGE_BY_COMMAND[verb]
     action = lock_action(conn, kind, id_)
-    if action.state == values["state"]:
+    has_parts_to_resume = verb == "resume" and isinstance(action, Replay) and action.paused_parts
+    if action.state == values["state"] and not has_parts_to_resume:
         return action
+    if verb == "resume" and action.state in from_states:
+        conn.execute(_SQL.resume_replay_parts, {"id": id_})
     updated_action = _update_action(
         conn, action, _SQL.pause_resume_or_cancel, values, from_states=from_states
     )

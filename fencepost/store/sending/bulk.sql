@@ -45,6 +45,14 @@ UPDATE {table}
    AND state = ANY (%(from_states)s)              -- guard: not finished meanwhile
 RETURNING {columns}
 
+-- name: resume_replay_parts
+-- Each part starts afresh, so that old failures cannot pause it again.
+-- It may have withdrawn deliveries, so its front is not known until its next turn.
+UPDATE webhook_replay_parts
+   SET paused_reason = NULL, recent = '{}', successes = 0, measured_at = NULL, waits_for = NULL,
+       front_position = 0, front_id = '00000000-0000-0000-0000-000000000000', next_batch_at = '-infinity'
+ WHERE replay_id = %(id)s AND next_batch_at IS NOT NULL
+
 -- name: list_running_actions
 SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(maximum)s
 

@@ -1,14 +1,12 @@
 """Running one batch of a bulk action, without the deliveries that are locked or refused."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from datetime import datetime
+from dataclasses import fields
 from typing import Any, Final, LiteralString, cast
-from uuid import UUID
 
 import psycopg
 from psycopg import Connection, sql
-from psycopg.rows import class_row, scalar_row
+from psycopg.rows import scalar_row, tuple_row
 
 from fencepost.errors import ConflictError
 from fencepost.models import BulkAction
@@ -40,13 +38,37 @@ def run_batch_skipping_refused[ActionT: BulkAction](
     select_sql: sql.Composable,
     update_sql: sql.Composable,
 ) -> ActionT:
-    """Run a batch of a locked bulk action. If some deliveries make the batch fail, set them aside.
+    """Run a statement that returns the updated action, as ``run_statement_skipping_refused`` does.
+
+    Raises:
+        ConflictError: the action is no longer running.
+    """
+    rows = run_statement_skipping_refused(
+        conn, action, statement, params, select_sql=select_sql, update_sql=update_sql
+    )
+    if rows is None:
+        return action
+    if not rows:
+        raise ConflictError(f"{bulk.action_kind_and_id(action)} is not running any more.")
+    names = (each.name for each in fields(action))
+    return type(action)(**dict(zip(names, rows[0], strict=True)))
+
+
+def run_statement_skipping_refused(
+    conn: Connection[Any],
+    action: BulkAction,
+    statement: LiteralString,
+    params: Mapping[str, object],
+    *,
+    select_sql: sql.Composable,
+    update_sql: sql.Composable,
+) -> list[tuple[Any, ...]] | None:
+    """Return the rows of a locked action's batch, or None if it had to set deliveries aside.
 
     A delivery that the database refuses counts as skipped. A locked one is retried once it is free.
     The two keyword arguments are the parts of ``statement`` that select and update the deliveries.
 
     Raises:
-        ConflictError: the action is no longer running.
         psycopg.Error: the batch failed, and no delivery is to blame.
     """
     query = sql.SQL(statement).format(
@@ -55,11 +77,8 @@ def run_batch_skipping_refused[ActionT: BulkAction](
         transition_ctes=update_sql,
     )
     try:
-        with conn.transaction(), conn.cursor(row_factory=class_row(type(action))) as cur:
-            updated_action = cur.execute(query, params).fetchone()
-            if updated_action is None:
-                raise ConflictError(f"{bulk.action_kind_and_id(action)} is not running any more.")
-            return updated_action
+        with conn.transaction(), conn.cursor(row_factory=tuple_row) as cur:
+            return cur.execute(query, params).fetchall()
     except psycopg.errors.QueryCanceled:
         raise
     except psycopg.Error as error:
@@ -67,7 +86,7 @@ def run_batch_skipping_refused[ActionT: BulkAction](
             raise
         if not _skip_locked_or_refused_rows(conn, action, params, select_sql, update_sql):
             raise
-    return action
+    return None
 
 
 def _skip_locked_or_refused_rows(
@@ -114,12 +133,3 @@ def mark_action_failed(conn: Connection[Any], action: BulkAction, failure: str) 
         table=bulk.action_table_identifier(type(action))
     )
     conn.execute(query, {"id": action.id, "failure": failure})
-
-
-@dataclass(frozen=True, slots=True)
-class ReplayPartCursor:
-    """How far a replay or backfill has come with one subscription."""
-
-    subscription_id: UUID
-    last_at: datetime | None
-    last_id: UUID | None

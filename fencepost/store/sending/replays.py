@@ -1,4 +1,4 @@
-"""Bulk replays: drafted with exact counts, then run in batches for each subscription."""
+"""Bulk replays: drafted with exact counts, then listed in batches for each subscription."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -10,36 +10,25 @@ from psycopg import Connection, sql
 from psycopg.rows import tuple_row
 
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.replay_pacing import Part
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_one, fetch_value
+from fencepost.store.rows import fetch_all, fetch_one
 from fencepost.store.sending import bulk
-from fencepost.store.sending.backfills import redraft_backfill, run_backfill_batch
-from fencepost.store.sending.bulk import FAILED_SINCE_FILTER_KEY, MISSED_SINCE_FILTER_KEY
-from fencepost.store.sending.bulk_batches import (
-    ReplayPartCursor,
-    run_batch_skipping_refused,
-    unchanged_since_draft_sql,
-)
+from fencepost.store.sending.backfills import redraft_backfill
+from fencepost.store.sending.bulk import FAILED_SINCE_FILTER_KEY
+from fencepost.store.sending.bulk_batches import unchanged_since_draft_sql
 
 _SQL = load_named_statements("sending/replays.sql")
-_DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
-_LIST_SQL = load_named_statements("lists.sql")
 
 MAX_REPLAY_PARTS_LISTED: Final = 20
 """How many parts (one per subscription) of a replay are listed. A replay may have thousands."""
 
-MAX_REPLAY_BATCH_SIZE: Final = 2000
-"""The most deliveries in a replay's batch. That takes about 80 ms, which a pause must wait for."""
-OUTCOMES_PER_BATCH: Final = 50_000
-
-AUTO_PAUSE_SAMPLE_SIZE: Final = 50
-AUTO_PAUSE_MAX_FAILURES: Final = 40
-"""A replay pauses itself when more than this many attempts in its latest sample have failed."""
+_MIN_LOOKS_PER_PART: Final = 32
 
 
 # Drafting and starting
@@ -116,7 +105,7 @@ def redraft_replay(
             f"{bulk.action_kind_and_id(original)} is {original.state}; only a stopped replay can be"
             " continued."
         )
-    if MISSED_SINCE_FILTER_KEY in original.filter:
+    if original.is_backfill:
         return redraft_backfill(conn, original, actor=actor)
     scope = bulk.delivery_filter_of(original)
     if without_delivered and State.DELIVERED in scope.state:
@@ -153,10 +142,10 @@ def is_redraft(action: BulkAction) -> bool:
 
 
 def list_replay_parts(
-    conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_REPLAY_PARTS_LISTED
+    conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_REPLAY_PARTS_LISTED, offset: int = 0
 ) -> Sequence[SubscriptionReplayProgress]:
-    """List a replay's parts: paused, waiting and unfinished ones first, and then the largest."""
-    params = {"id": replay_id, "limit": limit}
+    """List a replay's parts: paused, waiting, failing and unfinished ones, then the largest."""
+    params = {"id": replay_id, "limit": limit, "offset": offset}
     return fetch_all(conn, SubscriptionReplayProgress, _SQL.list_replay_parts, params)
 
 
@@ -178,10 +167,7 @@ def start_replay(
     is_unlimited: bool = False,
 ) -> Replay:
     """Start a drafted replay, optionally with another order, another rate or no rate limit."""
-    if (
-        newest_first
-        and MISSED_SINCE_FILTER_KEY in bulk.get_bulk_action(conn, Replay, replay_id).filter
-    ):
+    if newest_first and bulk.get_bulk_action(conn, Replay, replay_id).is_backfill:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return bulk.start_action(
         conn,
@@ -196,95 +182,58 @@ def start_replay(
     )
 
 
-# Running
+# Listing
 
 
-@dataclass(frozen=True, slots=True)
-class ReplayPollResult:
-    """When the next replay batch is due, and whether replays' counters need updating."""
+def list_into_queue(
+    conn: Connection[Any], replay: Replay, parts: Sequence[Part], limit: int
+) -> None:
+    """Put the next deliveries of some parts into a locked replay's queue, about ``limit`` in all.
 
-    due_in: float | None  # seconds until the next batch, or None if no replay is running
-    has_outcomes: bool  # update_replay_counters has outcomes of replayed deliveries to count
-
-
-def read_pending_replay_work(conn: Connection[Any]) -> ReplayPollResult:
-    """Return when the next replay batch is due, and whether replays' counters need updating."""
-    work = fetch_one(conn, ReplayPollResult, _SQL.read_pending_replay_work)
-    return work or ReplayPollResult(None, has_outcomes=False)
-
-
-def has_live_traffic(conn: Connection[Any]) -> bool:
-    """Return whether an event was published in the last seconds."""
-    return bool(fetch_value(conn, _SQL.has_live_traffic))
-
-
-def lock_due_replay(conn: Connection[Any]) -> Replay | None:
-    """Lock and return the most overdue running replay that is not locked already."""
-    query = sql.SQL(_SQL.lock_due_replay).format(columns=bulk.action_columns_sql(Replay, "r"))
-    return fetch_one(conn, Replay, query)
-
-
-def run_replay_batch(
-    conn: Connection[Any],
-    replay: Replay,
-    limit: int | None = None,
-    *,
-    maximum: int = MAX_REPLAY_BATCH_SIZE,
-) -> Replay:
-    """Requeue one subscription's next batch, in the transaction of ``lock_due_replay``.
-
-    Deliveries that changed state since the draft or can no longer be sent are skipped. Returns the
-    updated replay, which is unchanged if no part is due or ``run_batch_skipping_refused`` set
-    deliveries aside.
+    It leaves out the deliveries that have changed state since the draft.
     """
-    part = fetch_one(
-        conn, ReplayPartCursor, _SQL.read_next_due_replay_part, {"replay_id": replay.id}
-    )
-    if part is None:
-        return replay
-    limit = limit or min(maximum, _replay_batch_size(replay))
-    if MISSED_SINCE_FILTER_KEY in replay.filter:
-        return run_backfill_batch(conn, replay, part, limit)
-    part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
-    if conn.execute(_SQL.restart_replay_scan, part_params).rowcount:
-        part = replace(part, last_at=None, last_id=None)
+    if not parts:
+        return
+    looks = max(min(limit, _MIN_LOOKS_PER_PART), limit // len(parts))
+    is_falling = replay.is_newest_first
     scope = bulk.delivery_filter_of(replay)
+    query, params = _listing_sql(replay, scope)
+    params |= {
+        "replay_id": replay.id,
+        "subs": [part.subscription_id for part in parts],
+        "are_in_order": [part.is_in_order for part in parts],
+        "first_at": "infinity" if is_falling else "-infinity",
+        "first_id": UUID(int=2**128 - 1 if is_falling else 0),
+        "with_discarded": bool(scope.discarded),
+        "looks": looks,
+    }
+    with conn.cursor(row_factory=tuple_row) as cur:
+        found = {id_: (count, is_last) for id_, count, is_last in cur.execute(query, params)}
+    for part in parts:
+        count, is_last = found.get(part.subscription_id, (0, True))
+        part.record_listing(count, is_last=is_last)
+        part.has_more_now |= not is_last
+
+
+def _listing_sql(replay: Replay, scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     since = bulk.read_time_in_stored_filter(replay.filter, FAILED_SINCE_FILTER_KEY)
     conditions, params = bulk.filter_and_period_to_sql(scope, since)
     # If the replay is limited to deliveries that failed in a period, bound the scan by all its
     # conditions. It can then use the indexes of failed deliveries, instead of reading everything
     # that was delivered.
     scan_conditions = conditions if since else filter_to_sql(_filter_for_index_scan(scope))[0]
-    guard = unchanged_since_draft_sql(Replay)
-    select_sql = sql.SQL(_SQL.deliveries_to_replay_ctes).format(
+    direction = sql.SQL("DESC" if replay.is_newest_first else "ASC")
+    keyset = _SQL.keyset_by_death if scope.is_sorted_by_dlq_time else _SQL.keyset_by_id
+    order = _SQL.order_by_death if scope.is_sorted_by_dlq_time else _SQL.order_by_id
+    query = sql.SQL(_SQL.list_into_queue).format(
         conditions=conditions,
         scan_conditions=scan_conditions,
-        keyset=sql.SQL(_keyset_condition(replay, part, scope)),
-        order=sql.SQL(_order_by_sql(replay, scope)),
-        guard=guard,
+        guard=unchanged_since_draft_sql(Replay),
+        keyset=sql.SQL(keyset).format(beyond=sql.SQL("<" if replay.is_newest_first else ">")),
+        order=sql.SQL(order).format(direction=direction),
+        direction=direction,
     )
-    params |= {
-        **part_params,
-        "key_at": part.last_at,
-        "key_id": part.last_id,
-        "actor": replay.started_by,
-        "reason": replay.reason,
-        "with_discarded": bool(scope.discarded),
-        "limit": limit,
-        "looks": max(limit, MAX_REPLAY_BATCH_SIZE),
-    }
-    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.replay_ctes).format(guard=guard)
-    statement = f"{_SQL.run_replay_batch}\n{_SQL.update_replay_progress}"
-    return run_batch_skipping_refused(
-        conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql
-    )
-
-
-def _replay_batch_size(replay: Replay) -> int:
-    """Return the size of a replay's batch: about a second's worth of deliveries at its rate."""
-    if replay.rate_per_second is None:
-        return MAX_REPLAY_BATCH_SIZE
-    return max(1, min(MAX_REPLAY_BATCH_SIZE, int(replay.rate_per_second)))
+    return query, params
 
 
 def _filter_for_index_scan(scope: DeliveryFilter) -> DeliveryFilter:
@@ -294,43 +243,3 @@ def _filter_for_index_scan(scope: DeliveryFilter) -> DeliveryFilter:
     return replace(
         DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until
     )
-
-
-def _keyset_condition(replay: Replay, part: ReplayPartCursor, scope: DeliveryFilter) -> str:
-    if part.last_id is None:
-        return _LIST_SQL.first_page_keyset
-    if scope.is_sorted_by_dlq_time:
-        return _LIST_SQL.dlq_older_keyset if replay.is_newest_first else _LIST_SQL.dlq_newer_keyset
-    return _LIST_SQL.older_keyset if replay.is_newest_first else _LIST_SQL.newer_keyset
-
-
-def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
-    if scope.is_sorted_by_dlq_time:
-        if replay.is_newest_first:
-            return _LIST_SQL.dlq_newest_first_order
-        return _LIST_SQL.dlq_oldest_first_order
-    return _LIST_SQL.newest_first_order if replay.is_newest_first else _LIST_SQL.oldest_first_order
-
-
-def update_replay_counters(conn: Connection[Any]) -> None:
-    """Add replayed deliveries' outcomes, which a trigger collects, to their replays' counters."""
-    conn.execute(
-        _SQL.update_replay_counters,
-        {
-            "recent": AUTO_PAUSE_SAMPLE_SIZE,
-            "shown": Replay.max_failures,
-            "limit": OUTCOMES_PER_BATCH,
-        },
-    )
-
-
-def pause_failing_replays(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
-    """Pause replays whose recent attempts mostly failed. Return their ids and the reasons."""
-    params = {
-        "recent": AUTO_PAUSE_SAMPLE_SIZE,
-        "maximum": AUTO_PAUSE_MAX_FAILURES,
-        "worker_id": worker_id,
-    }
-    with conn.cursor(row_factory=tuple_row) as cur:
-        rows = cur.execute(_SQL.pause_failing_replays, params).fetchall()
-    return [(UUID(id_), reason) for id_, reason in rows]

@@ -1,4 +1,4 @@
--- Drafting and running bulk replays.
+-- Drafting bulk replays, and listing their deliveries.
 
 -- name: draft_replay
 -- One statement counts the deliveries and stores its snapshot,
@@ -60,195 +60,60 @@ SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NUL
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
  WHERE p.replay_id = %(id)s
- ORDER BY p.paused_reason IS NULL, p.waits_for IS NULL, is_done, p.eligible DESC, p.subscription_id
- LIMIT %(limit)s
+ ORDER BY p.paused_reason IS NULL, p.waits_for IS NULL, p.requeued <= p.sending + p.delivered + p.passed_on,
+          is_done, p.eligible DESC, p.subscription_id
+ LIMIT %(limit)s OFFSET %(offset)s
 
 -- name: summarize_replay_parts
 SELECT count(*) AS count, coalesce(max(p.eligible), 0) AS largest,
-       coalesce(max(p.eligible - p.requeued) FILTER (WHERE p.next_batch_at IS NOT NULL), 0) AS longest
+       coalesce(max(p.eligible - p.requeued - p.skipped) FILTER (WHERE p.next_batch_at IS NOT NULL), 0) AS longest
   FROM webhook_replay_parts p
  WHERE p.replay_id = %(id)s
 
--- name: lock_due_replay
-SELECT {columns}
-  FROM webhook_replays r
- CROSS JOIN LATERAL (
-       SELECT p.next_batch_at
-         FROM webhook_replay_parts p
-        WHERE p.replay_id = r.id AND p.next_batch_at <= fencepost_now()
-        ORDER BY p.next_batch_at
-        LIMIT 1) p
- WHERE r.state = 'RUNNING'
- ORDER BY p.next_batch_at
- LIMIT 1
-   FOR NO KEY UPDATE OF r SKIP LOCKED
-
--- name: read_pending_replay_work
--- A replay's unstarted part is due at -infinity.
--- greatest() replaces that with now, because PostgreSQL before 17 cannot subtract infinite times.
-SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
-          FROM webhook_replays r
-         CROSS JOIN LATERAL (
-               SELECT greatest(p.next_batch_at, fencepost_now()) AS due_at
-                 FROM webhook_replay_parts p
-                WHERE p.replay_id = r.id AND p.next_batch_at IS NOT NULL
-                ORDER BY p.next_batch_at
-                LIMIT 1) p
-         WHERE r.state = 'RUNNING')::double precision AS due_in,
-       EXISTS (SELECT FROM webhook_replay_outcomes) AS has_outcomes
-
--- name: has_live_traffic
-SELECT true FROM webhook_events e
- WHERE e.id >= (SELECT fencepost_uuid7_floor(fencepost_now() - interval '2 seconds'))
-   AND e.id < (SELECT fencepost_uuid7_floor(fencepost_now() + interval '2 seconds'))
- ORDER BY e.id LIMIT 1
-
--- name: read_next_due_replay_part
-SELECT p.subscription_id, p.last_at, p.last_id
-  FROM webhook_replay_parts p
- WHERE p.replay_id = %(replay_id)s AND p.next_batch_at <= fencepost_now()
- ORDER BY p.next_batch_at
- LIMIT 1
-
--- name: restart_replay_scan
--- Restart the replay's scan when a delivery that it skipped as locked has been unlocked.
--- No delivery is handled twice, because those that changed state since the draft are never picked.
-WITH freed AS (
-    DELETE FROM webhook_refused_rows n
-     WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
-       AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = n.id AND d.subscription_id = %(subscription_id)s
-                      FOR NO KEY UPDATE SKIP LOCKED)
-    RETURNING n.id
-)
-UPDATE webhook_replay_parts SET last_at = NULL, last_id = NULL
- WHERE replay_id = %(replay_id)s AND subscription_id = %(subscription_id)s AND EXISTS (SELECT FROM freed)
-
--- name: deliveries_to_replay_ctes
+-- name: list_into_queue
+-- Scans a bounded range of each part's deliveries, and advances its cursor even if few of them match.
+-- With ANY, only an index that begins with the subscription has the order, whatever the statistics say.
+-- A part that keeps the order places its deliveries as the claim does.
+WITH
 looked AS MATERIALIZED (
-    SELECT d.id, d.dead_at, d.seq, row_number() OVER (ORDER BY {order}) AS place,
-           ({conditions}) AND {guard} AND d.current_state IN ('RETRIED', 'DLQ', 'DELIVERED')
-           AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n WHERE %(replay_id)s = ANY (n.bulk_ids))
-           AND (d.discarded_at IS NULL OR %(with_discarded)s) AS is_meant
-      FROM webhook_deliveries d
-     WHERE d.subscription_id = %(subscription_id)s AND {scan_conditions} AND {keyset}
-     ORDER BY {order}
-     LIMIT %(looks)s
+    SELECT p.subscription_id, d.*,
+           CASE WHEN a.is_in_order THEN coalesce(d.position, 9223372036854775807) ELSE p.listed + d.nth END AS place
+      FROM unnest(%(subs)s::uuid[], %(are_in_order)s::boolean[]) AS a(subscription_id, is_in_order)
+     CROSS JOIN LATERAL (
+           SELECT p.subscription_id, p.listed, coalesce(p.last_at, %(first_at)s::timestamptz) AS last_at,
+                  coalesce(p.last_id, %(first_id)s) AS last_id
+             FROM webhook_replay_parts p
+            WHERE p.replay_id = %(replay_id)s AND p.subscription_id = a.subscription_id OFFSET 0) p
+     CROSS JOIN LATERAL (
+           SELECT d.*, count(*) FILTER (WHERE d.is_meant) OVER scanned AS nth, row_number() OVER scanned AS n
+             FROM (SELECT d.id, d.dead_at, d.position, d.event_type, d.moved_in,
+                          ({conditions}) AND {guard} AND d.current_state IN ('RETRIED', 'DLQ', 'DELIVERED')
+                          AND (d.discarded_at IS NULL OR %(with_discarded)s) AS is_meant
+                     FROM webhook_deliveries d
+                    WHERE d.subscription_id = ANY (ARRAY[p.subscription_id]) AND {scan_conditions} AND {keyset}
+                    ORDER BY d.subscription_id {direction}, {order}
+                    LIMIT %(looks)s) d
+           WINDOW scanned AS (ORDER BY {order} ROWS UNBOUNDED PRECEDING)) d
 ),
-picked AS MATERIALIZED (
-    SELECT l.id, l.seq, l.place FROM looked l WHERE l.is_meant ORDER BY l.place LIMIT %(limit)s
+listed AS (
+    INSERT INTO webhook_replay_queue (replay_id, subscription_id, place, delivery_id, event_type, moved_in)
+    SELECT %(replay_id)s, l.subscription_id, l.place, l.id, l.event_type, l.moved_in FROM looked l WHERE l.is_meant
+),
+advanced AS (
+    UPDATE webhook_replay_parts p SET last_at = l.dead_at, last_id = l.id
+      FROM looked l
+     WHERE l.n = %(looks)s AND p.replay_id = %(replay_id)s AND p.subscription_id = l.subscription_id
 )
+SELECT l.subscription_id, max(l.nth), max(l.n) < %(looks)s AS is_last FROM looked l GROUP BY l.subscription_id
 
--- name: run_replay_batch
--- Requeues a batch of deliveries, and updates their trails and the replay's counters and cursor, in one statement.
--- It scans a bounded range of the index, and advances the cursor even if few rows match.
-WITH
-{picked_ctes},
-{transition_ctes},
-reached AS MATERIALIZED (
-    SELECT CASE WHEN count(*) = %(limit)s THEN max(p.place) ELSE (SELECT max(l.place) FROM looked l) END AS place,
-           count(*) < %(limit)s AND (SELECT count(*) FROM looked) < %(looks)s AS is_at_end
-      FROM picked p
-),
--- Find a delivery that was skipped because it was locked.
--- While there is one, this subscription's part of the replay is not done.
-locked AS MATERIALIZED (
-    SELECT FROM webhook_refused_rows n
-     WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
-       AND EXISTS (SELECT FROM webhook_deliveries d
-                    WHERE d.id = n.id AND d.subscription_id = %(subscription_id)s OFFSET 0)
-     LIMIT 1
-),
-done AS MATERIALIZED (
-    SELECT (SELECT count(*) FROM moved) AS requeued, l.dead_at AS last_at, l.id AS last_id,
-           b.is_at_end, b.is_at_end AND NOT EXISTS (SELECT FROM locked) AS is_last
-      FROM reached b LEFT JOIN looked l ON l.place = b.place
-),
+-- name: keyset_by_death
+(d.dead_at, d.id) {beyond} (p.last_at, p.last_id)
 
--- name: update_replay_progress
--- The shared ending of run_replay_batch and run_backfill_batch:
--- updates the counters and the cursor, and schedules the next batch.
-part AS (
-    UPDATE webhook_replay_parts p
-       SET requeued = p.requeued + b.requeued,
-           last_at = coalesce(b.last_at, p.last_at), last_id = coalesce(b.last_id, p.last_id),
-           -- Schedule the next batch by the replay's rate.
-           -- If this batch ran up to a second late, catch up.
-           -- After a longer gap, such as a pause or an outage, count from now.
-           -- Without a rate, the next batch is due now, so subscriptions take turns.
-           next_batch_at = CASE WHEN b.is_last THEN NULL
-                                WHEN b.is_at_end THEN t.now + interval '1 second'
-                                WHEN r.rate_per_second IS NULL THEN t.now
-                                ELSE CASE WHEN p.next_batch_at > t.now - interval '1 second' THEN p.next_batch_at
-                                          ELSE t.now END
-                                     + make_interval(secs => b.requeued / r.rate_per_second) END
-      FROM done b
-     CROSS JOIN t
-     CROSS JOIN webhook_replays r
-     WHERE p.replay_id = %(replay_id)s AND p.subscription_id = %(subscription_id)s AND r.id = p.replay_id
-    -- Deliveries that changed state since the draft are never picked, so whatever remains at the end counts as skipped.
-    RETURNING CASE WHEN b.is_last THEN p.eligible - p.requeued ELSE 0 END AS skipped
-),
-ended AS MATERIALIZED (
-    SELECT b.is_last AND NOT EXISTS (
-                SELECT FROM webhook_replay_parts p
-                 WHERE p.replay_id = %(replay_id)s AND p.subscription_id <> %(subscription_id)s
-                   AND p.next_batch_at IS NOT NULL) AS all_done
-      FROM done b
-)
-UPDATE webhook_replays r
-   SET requeued = r.requeued + b.requeued, skipped = r.skipped + p.skipped,
-       state = CASE WHEN e.all_done THEN 'DONE' ELSE r.state END,
-       finished_at = CASE WHEN e.all_done THEN t.now END
-  FROM done b CROSS JOIN part p CROSS JOIN ended e CROSS JOIN t
- WHERE r.id = %(replay_id)s
-   AND r.state = 'RUNNING'                        -- guard: neither paused nor cancelled
-RETURNING {columns}
+-- name: keyset_by_id
+d.id {beyond} p.last_id
 
--- name: update_replay_counters
--- Adds the outcomes of replayed deliveries to their replays' counters.
--- Workers can run this concurrently, because only one of them can delete each outcome.
-WITH
-taken AS (
-    DELETE FROM webhook_replay_outcomes
-     WHERE id <= (SELECT max(o.id) FROM (SELECT id FROM webhook_replay_outcomes ORDER BY id LIMIT %(limit)s) o)
-    RETURNING id, replay_id, delivery_id, delivered, failed, passed_on, is_failure
-),
-summed AS MATERIALIZED (
-    SELECT o.replay_id, sum(o.delivered) AS delivered, sum(o.failed) AS failed, sum(o.passed_on) AS passed_on,
-           coalesce((array_agg(o.is_failure ORDER BY o.id DESC) FILTER (WHERE o.is_failure IS NOT NULL))[:%(recent)s],
-                    '{}') AS recent,
-           coalesce((array_agg(o.delivery_id ORDER BY o.id) FILTER (WHERE o.is_failure))[:%(shown)s], '{}') AS failures
-      FROM taken o
-     GROUP BY o.replay_id
-),
-locked AS MATERIALIZED (
-    SELECT r.id FROM webhook_replays r WHERE r.id IN (SELECT s.replay_id FROM summed s) ORDER BY r.id FOR NO KEY UPDATE
-)
-UPDATE webhook_replays r
-   SET delivered = r.delivered + s.delivered, failed = r.failed + s.failed, passed_on = r.passed_on + s.passed_on,
-       recent = (s.recent || r.recent)[:%(recent)s],
-       first_failures = CASE WHEN cardinality(r.first_failures) >= %(shown)s THEN r.first_failures ELSE ARRAY(
-           SELECT f.id FROM unnest(r.first_failures || s.failures) WITH ORDINALITY AS f(id, place)
-            GROUP BY f.id ORDER BY min(f.place) LIMIT %(shown)s) END
-  FROM locked l JOIN summed s ON s.replay_id = l.id
- WHERE r.id = l.id
+-- name: order_by_death
+d.dead_at {direction}, d.id {direction}
 
--- name: pause_failing_replays
--- Pauses replays whose recent attempts mostly failed, so that they do not flood a receiver that is still broken.
-WITH paused AS (
-    UPDATE webhook_replays r
-       SET state = 'PAUSED', paused_reason = f.failures || ' of its last ' || f.attempts || ' attempts failed'
-      FROM (SELECT r.id, cardinality(r.recent) AS attempts,
-                   (SELECT count(*) FROM unnest(r.recent) AS u(failed) WHERE u.failed) AS failures
-              FROM webhook_replays r
-             WHERE r.state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
-               FOR NO KEY UPDATE SKIP LOCKED) f
-     WHERE r.id = f.id AND r.state = 'RUNNING'
-       AND f.failures > %(maximum)s
-    RETURNING r.id, r.paused_reason, r.requeued
-)
-INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
-SELECT 'worker ' || %(worker_id)s, 'replay.pause', p.id::text,
-       jsonb_build_object('reason', p.paused_reason), NULL, 'done'
-  FROM paused p
-RETURNING target AS id, params ->> 'reason' AS reason
+-- name: order_by_id
+d.id {direction}

@@ -59,7 +59,7 @@ RETURNING webhook_join_environment(w.environment);
 SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL
          ORDER BY subscription_id, id LIMIT 1) IS NOT NULL
     OR EXISTS (SELECT FROM webhook_refused_rows)
-    OR EXISTS (SELECT FROM webhook_replays WHERE state = 'RUNNING')
+    OR EXISTS (SELECT FROM webhook_replays WHERE next_batch_at IS NOT NULL)
     OR EXISTS (SELECT FROM webhook_replay_outcomes)
     OR EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
     OR EXISTS (SELECT FROM webhook_removals WHERE last_id IS NOT NULL)

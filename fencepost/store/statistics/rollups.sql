@@ -126,8 +126,9 @@ told AS MATERIALIZED (
       FROM concerned c
      CROSS JOIN LATERAL (
            SELECT a.seq, a.created_at,
-                  -- Rename these two kinds of row, so that they are not counted as failures or replays.
+                  -- Rename these kinds of row, so that they are not counted as failures, replays, successes or deaths.
                   CASE WHEN {is_local_error(a)} THEN 'our_failure' WHEN {is_brought_forward(a)} THEN 'brought_forward'
+                       WHEN a.state <> 'RETRIED' AND {is_restored(a)} THEN 'restored'
                        ELSE a.state END AS state,
                   (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
                   OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,

@@ -7,9 +7,10 @@ import pytest
 from psycopg import Connection
 
 from fencepost.models import Replay
-from fencepost.store.sending import bulk, replays
+from fencepost.store.sending import bulk
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
+from support.transitions import deliver_replayed
 
 
 @pytest.fixture
@@ -102,13 +103,8 @@ def test_a_replay_runs_from_draft_to_done(
 
 def run_to_the_end(conn: Connection[Any], replay_id: UUID) -> None:
     """Do what a worker does with a running replay."""
-    for _ in range(10):
-        with conn.transaction():
-            replay = bulk.get_bulk_action(conn, Replay, replay_id)
-            if replay.state != "RUNNING":
-                return
-            replays.run_replay_batch(conn, replay, 100)
-    pytest.fail("the replay does not end")
+    deliver_replayed(conn)
+    assert bulk.get_bulk_action(conn, Replay, replay_id).state == "DONE"
 
 
 def test_draft_reports_ineligible_reasons_subscriptions_and_order(

@@ -39,7 +39,7 @@ def start(records, sub, since="-7d"):
 
 def batch(conn, replay, limit=None):
     with conn.transaction(), transitions.acting_as(conn, "worker"):
-        return replays.run_replay_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
+        return transitions.take_turn(conn, replay.id, limit)
 
 
 def backfilled(records):
@@ -85,7 +85,7 @@ def test_customers_backfill_sends_a_new_endpoint_exactly_its_missed_events(app, 
     assert not backfilled(records)
     url = start_choice(client, url, 3)
     page(client.get(f"{url}/confirm/cancel"))
-    batch(records.conn, replays.lock_due_replay(records.conn))
+    records.requeue()
     assert backfilled(records) == missed
     assert 'replay-requeued">3<' in page(client.get(url))
     assert url in page(client.get("/portal/replays"))
@@ -110,7 +110,7 @@ def test_concurrent_backfills_and_a_rollback_create_no_duplicates(
 
     def finish(replay):
         with psycopg.connect(superuser_url, autocommit=True) as conn:
-            while replay.state == "RUNNING":
+            while replay.remaining:
                 replay = batch(conn, replay, 2)
         return replay.requeued
 
@@ -129,11 +129,12 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
     records.conn.execute("UPDATE webhook_subscriptions SET event_types = '{*}'")
     backfill = batch(records.conn, start(records, sub))
     for event in published:
+        batch(records.conn, backfill)
         transitions.deliver(
             records.conn,
             [each.id for each in deliveries.list_event_deliveries(records.conn, event)],
         )
-    replays.update_replay_counters(records.conn)
+    records.count_outcomes()
     assert bulk.get_bulk_action(records.conn, Replay, backfill.id).delivered == 5
     (first,) = deliveries.list_event_deliveries(records.conn, published[0])
     row = deliveries.read_trail(records.conn, first.id)[0]

@@ -27,7 +27,7 @@ def batch(records, url, limit=100):
     """Run one batch, and return the deliveries that the replay has queued."""
     conn, id_ = records.conn, UUID(url[-36:])
     with conn.transaction(), transitions.acting_as(conn, "worker"):
-        replays.run_replay_batch(conn, bulk.lock_action(conn, Replay, id_), limit)
+        transitions.take_turn(conn, id_, limit)
     query = "SELECT id FROM webhook_deliveries WHERE replay_id = %s"
     return {row[0] for row in conn.execute(query, (id_,))}
 

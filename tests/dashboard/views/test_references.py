@@ -18,10 +18,10 @@ from fencepost.publish import publish
 from fencepost.store.configuration import rewrapping
 from fencepost.store.history import deliveries, events
 from fencepost.store.schema import migrate
-from fencepost.store.sending import bulk, discards, fanout, replays
+from fencepost.store.sending import bulk, discards, fanout
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
-from support.transitions import acting_as, dead_letter
+from support.transitions import acting_as, dead_letter, take_turns
 
 pytestmark = pytest.mark.slow
 
@@ -167,11 +167,10 @@ def test_bulk_action_changes_only_its_tenants_or_references_deliveries(
 ):
     conn, id_ = records.conn, start(client_of(app, records, bound), kind, scope)
     with conn.transaction(), acting_as(conn, "worker"):
-        while replay := replays.lock_due_replay(conn):
-            replays.run_replay_batch(conn, replay, 1)
+        take_turns(conn)
         while discard := discards.lock_running_discard(conn):
             discards.run_discard_batch(conn, discard, 1)
-    assert bulk.get_bulk_action(conn, kind, id_).state == "DONE"
+    assert bulk.get_bulk_action(conn, kind, id_).remaining == 0
     assert touched == records.value(
         "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"
         " WHERE dead_at IS NULL OR discarded_at IS NOT NULL"

@@ -1,4 +1,4 @@
-"""A bulk replay counts the outcomes of its deliveries, and pauses when most attempts fail."""
+"""A bulk replay counts the outcomes of its deliveries."""
 
 from collections.abc import Iterator
 from datetime import timedelta
@@ -12,12 +12,11 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.models import Replay
 from fencepost.shapes.convert import bulk_replay_json
 from fencepost.store.history import deliveries
-from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.jobs.bulk import BulkReplayStep
-from support.factories import make_deliveries, make_subscription, stop_time
+from support.factories import make_deliveries, make_subscription
 from support.transitions import (
     DANA,
     attempt,
@@ -123,41 +122,3 @@ def test_expired_or_released_lease_does_not_count_as_a_failure(
         2,
         [],
     )
-
-
-def test_replay_pauses_itself_when_most_recent_attempts_failed(
-    db: Connection[Any], replay_step: BulkReplayStep
-) -> None:
-    dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 120)))
-    found = draft(db)
-    started = start(db, found, rate=100.0)
-    assert started.started_at is not None
-    stop_time(db, started.started_at)  # the second batch is never due
-    db.commit()
-    replay_step()
-    deliver(db, make_due(db, dead[:10]))
-    fail(db, make_due(db, dead[10:49]))
-    db.commit()
-    replay_step()
-    assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"  # too few to judge by
-    dead_letter(db, make_due(db, dead[49:50]))
-    db.commit()
-    replay_step()
-    assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"  # 40 of 50
-    fail(db, make_due(db, dead[50:51]))
-    db.commit()
-    replay_step()
-    now = bulk.get_bulk_action(db, Replay, found.id)
-    assert (now.state, now.paused_reason) == ("PAUSED", "41 of its last 50 attempts failed")
-    assert len(set(now.first_failures) & set(dead[10:49])) == 5
-    assert bulk_replay_json(now)["paused_reason"] == now.paused_reason
-    (noted, *_) = list_actions(db).rows
-    assert (noted.actor, noted.action, noted.target) == ("worker w-1", "replay.pause", str(now.id))
-    assert noted.params == {"reason": now.paused_reason}
-    # After a resume, the count of 50 attempts starts over.
-    resumed = bulk.pause_resume_or_cancel(db, Replay, found.id, "resume", actor=DANA)
-    assert (resumed.state, resumed.paused_reason) == ("RUNNING", None)
-    fail(db, make_due(db, dead[51:60]))
-    db.commit()
-    replay_step()
-    assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"

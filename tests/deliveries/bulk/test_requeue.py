@@ -12,7 +12,7 @@ from fencepost.deliveries.states import State
 from fencepost.models import Replay
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries, read_trail
-from fencepost.store.sending import bulk, replays
+from fencepost.store.sending import bulk, replay_turns
 from fencepost.worker.jobs.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, trail
 from support.transitions import (
@@ -24,9 +24,9 @@ from support.transitions import (
     fail,
     finish,
     make_due,
-    replay_during,
     start,
     states,
+    take_turn,
 )
 
 
@@ -39,7 +39,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_replay_requeues_only_the_matching_deliveries(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 3)
+    monkeypatch.setattr(replay_turns, "MAX_DELIVERIES_PER_TURN", 3)
     sub, other = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 10)
     dead_letter(db, dead)
@@ -73,7 +73,7 @@ def test_replay_requeues_oldest_or_newest_first_as_requested(
     state: str,
     newest_first: bool,  # noqa: FBT001
 ) -> None:
-    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 4)
+    monkeypatch.setattr(replay_turns, "MAX_DELIVERIES_PER_TURN", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 10))
     if state == "delivered":
         deliver(db, made)
@@ -154,9 +154,12 @@ def test_delivery_replayed_concurrently_with_its_batch_is_skipped(
     dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
     found = draft(db)
     start(db, found)
-    replay_during(replay_step, superuser_url, dead[1])
-    done = bulk.get_bulk_action(db, Replay, found.id)
-    assert (done.state, done.requeued, done.skipped) == ("DONE", 2, 1)
+    with psycopg.connect(superuser_url) as other:
+        other.execute("SELECT")
+        deliveries.replay_delivery(other, dead[1], actor=DANA)
+        replay_step()
+    done = take_turn(db, found.id)
+    assert (done.requeued, done.skipped) == (2, 1)
     assert [trail(db, one).count("REPLAYED") for one in dead] == [1, 1, 1]
     assert get_delivery(db, dead[1]).replay_id is None
 
@@ -177,14 +180,14 @@ def test_replay_can_select_retried_and_delivered_deliveries(
 def test_replay_with_few_matches_scans_in_bounded_batches(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 4)
+    monkeypatch.setattr(replay_turns, "MAX_DELIVERIES_PER_TURN", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 11))
     dead_letter(db, made)
     db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))
     found = draft(db, code=["500"])
     start(db, found)
     batches = 0
-    while bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING":
+    while bulk.get_bulk_action(db, Replay, found.id).remaining:
         db.commit()
         replay_step()
         batches += 1
