@@ -270,6 +270,9 @@ chaos: needs.slow setup ## inject every fault of the catalogue and report the re
 browser: needs.browser setup ## the dashboard in Chromium, with axe-core on every page
 	$(PYTEST) -n 2 $(BY_FILE) $(BROWSER)
 
+walks: needs.browser setup ## use the pages at random, on two installations; WALKS=200, SEED=7
+	TEST_WALKS='$(or $(WALKS),200)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) -n 2 -k step_of_a_walk tests/system/browser/test_judged_pages.py
+
 soak: setup ## a million deliveries under random faults; DELIVERIES=20000 for fewer
 	$(RUN) system.soak.single $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 

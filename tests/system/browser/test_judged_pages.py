@@ -1,5 +1,8 @@
 """The judge walks the dashboard and the portal, of an ordinary installation and of a busy one."""
 
+import os
+from contextlib import closing
+
 import pytest
 
 from support import page_judge as judge
@@ -7,6 +10,8 @@ from support.browser import choose
 from support.dashboard import portal_link
 from support.factories import stop_time
 from support.ordinary import OLD_ORDER
+from support.page_visitors import Visitors
+from support.page_walks import walk
 from support.transitions import make_failing, roll
 from support.waiting import LIMIT
 
@@ -24,6 +29,8 @@ LIVE_PAGES = {
     "others": ("/replays", "/tenants", "/holds", "/audit", "/event-types", "/workers"),
     "portal": ("/subscriptions", "/events", "/incidents", "/replays", "/subscriptions/{sub}"),
 }
+FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
+WALKS = int(os.environ.get("TEST_WALKS", "4"))
 DEAD = "dead_at IS NOT NULL AND discarded_at IS NULL"
 
 
@@ -121,6 +128,16 @@ def test_a_quiet_installation_hides_no_old_order_and_no_slow_delivery(ordinary, 
     if not page.locator("#rows tr").count():
         found.append("An order of 27 hours ago is not found")
     assert not found, "\n".join(found)
+
+
+@pytest.mark.check(8)
+def test_after_each_step_of_a_walk_a_page_says_what_its_address_says(installation, browser):
+    """``make walks`` takes many more."""
+    seeds = range(FIRST_SEED, FIRST_SEED + WALKS)
+    with closing(Visitors(browser, installation)) as visitors:
+        found = [fault for seed in seeds if (fault := walk(visitors.for_seed(seed), seed))]
+    if found:
+        pytest.fail("\n\n".join([f"{len(found)} of {WALKS} walks failed.", *found]), pytrace=False)
 
 
 @pytest.mark.parametrize("group", LIVE_PAGES)
