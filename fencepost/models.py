@@ -13,8 +13,10 @@ from fencepost.events import is_test_event
 from fencepost.subscriptions.options import SubscriptionOptions
 
 MAX_STORED_RESPONSE_BYTES: Final = 4 * 1024  # bytes of a response body that are stored
-MAX_ROWS_COUNTED: Final = 10_000
+MAX_ROWS_COUNTED: Final = 100_000
 """Queries stop counting rows here, to keep pages fast. A higher count means "more than this"."""
+MAX_ROWS_SAMPLED: Final = 10_000
+"""The limit where each row costs more than counting it, or where a whole count took too long."""
 
 WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 """A worker whose last heartbeat is older counts as gone."""
@@ -257,12 +259,12 @@ class TenantHealthStats:
     """Health figures for a tenant's endpoints."""
 
     endpoints: int
-    backlog: int  # the number of unfinished deliveries, counted up to MAX_ROWS_COUNTED
+    backlog: int  # the number of unfinished deliveries, counted up to MAX_ROWS_SAMPLED
     dead_letters: int
     # The start of the longest ongoing run of failures among the tenant's endpoints.
     failing_since: datetime | None
     last_success_at: datetime | None
-    # For a removed tenant, the number of events not erased yet, counted up to MAX_ROWS_COUNTED.
+    # For a removed tenant, the number of events not erased yet, counted up to MAX_ROWS_SAMPLED.
     events_to_erase: int | None = None
 
 
@@ -667,8 +669,13 @@ class MissingEncryptionKeyBacklog:
     """Deliveries that wait for the same missing encryption key."""
 
     why: str  # a message that names the missing key and how to restore it
-    count: int  # the number of waiting deliveries; an estimate if above MAX_ROWS_COUNTED
+    count: int  # the number of waiting deliveries; an estimate if above MAX_ROWS_SAMPLED
     since: datetime  # when a worker first released one of these deliveries
+
+    @property
+    def is_estimate(self) -> bool:
+        """Whether there are too many to count."""
+        return self.count > MAX_ROWS_SAMPLED
 
 
 def delivery_phase(delivery: Delivery, now: datetime) -> Phase | None:

@@ -29,8 +29,7 @@
       box: area.getBoundingClientRect(),
       scrolled: scrollY,
       from: event.clientX,
-      begins: Date.parse(area.dataset.begins),
-      step: 1000 * area.dataset.step,
+      edges: area.dataset.edges.split(" "),
       steps: Number(area.dataset.steps),
     };
   });
@@ -53,9 +52,7 @@
   document.addEventListener("pointerup", (event) => {
     if (drag?.band) {
       const ends = covered(event.clientX);
-      const [from, to] = ends.map((n) =>
-        new Date(drag.begins + n * drag.step).toISOString().replace(".000", ""),
-      );
+      const [from, to] = ends.map((n) => drag.edges[n]);
       const url = new URL(location.href);
       url.hash = "";
       url.searchParams.set("from", from);

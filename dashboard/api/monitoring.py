@@ -21,12 +21,13 @@ from fencepost.dashboard.db.database import (
 )
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import revealing
-from fencepost.dashboard.ui.periods import choose_chart_step_size, first_chart_step_start
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.operations.status import read_status
 from fencepost.shapes import convert
+from fencepost.stats.periods import choose_step_length, divide_into_steps, resolve_period
 from fencepost.store.health import alerts
+from fencepost.store.rows import read_database_time
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import figures
 
@@ -58,12 +59,12 @@ def read_steps() -> shapes.TimeSeries:
     with request_transaction(
         timeout=SLOW_QUERY_TIMEOUT, conn=process_services().replica.connection()
     ) as conn:
-        window = figures.resolve_time_window(conn, query.since, query.until)
-        step = choose_chart_step_size(window)
-        begins_at = first_chart_step_start(window, step)
-        series = figures.read_metrics_time_series(
-            conn, window, step, sub, begins_at=begins_at, tenant=tenant
-        )
+        now = read_database_time(conn)
+        since = figures.start_of_stats(query.since, query.until, now)
+        window = resolve_period(since, query.until, now)
+        step = choose_step_length(since, query.until, now)
+        steps = divide_into_steps(window, step, now)
+        series = figures.read_metrics_time_series(conn, steps, sub, tenant=tenant)
     return convert.time_series_json(series, window, step=step, sub=sub, tenant=tenant)
 
 

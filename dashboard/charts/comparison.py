@@ -1,21 +1,26 @@
 """The earlier period that charts and tiles are compared with."""
 
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime
+from functools import cached_property
 from typing import Final
+
+from flask import g
 
 from fencepost.dashboard.ui.periods import (
     COMPARISON_PERIOD_LABELS,
     StatisticsPageParams,
-    rollup_bucket_size_at,
-    widen_to_rollups,
+    describe_window,
+    is_widened_to_hours,
 )
+from fencepost.dashboard.ui.zones import request_time_zone
 from fencepost.stats.figures import DAY, WEEK, TimeWindow, round_down_to_period
+from fencepost.stats.periods import Steps, resolution_at, resolve_period
 
 _TIME_OFFSET_BY_COMPARISON: Final = {"day": DAY, "week": WEEK}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ComparisonPeriod:
     """The period that a chart is compared with: the one just before, unless the URL picks one."""
 
@@ -28,38 +33,45 @@ class ComparisonPeriod:
 
     @property
     def window(self) -> TimeWindow:
-        """The earlier period, widened to whole rollups so that rates have the right divisor."""
-        shift = _TIME_OFFSET_BY_COMPARISON.get(self.period.vs, self.period.window_length)
-        return widen_to_rollups(self.period.window.since - shift, self.period.window.until - shift)
+        """The earlier period, as far as statistics are kept of it."""
+        return resolve_period(*self._bounds, g.now)
 
     @property
-    def lookback_duration(self) -> timedelta:
-        """How much earlier the compared series lies than the chart's own series."""
-        step = self.period.step
-        return _TIME_OFFSET_BY_COMPARISON.get(
-            self.period.vs, step * max(1, round(self.period.window_length / step))
-        )
+    def explanation(self) -> str:
+        """A sentence that names the earlier period, if one is chosen and had to be widened."""
+        if not (self.period.vs and is_widened_to_hours(*self._bounds)):
+            return ""
+        return f"{self.name.capitalize()} is kept by the hour: {describe_window(self.window)}."
+
+    @cached_property
+    def steps(self) -> Steps:
+        """The chart's own steps at the earlier time, merged where only hours are kept."""
+        window = self.window
+        resolution = resolution_at(window.since, g.now)
+        starts = (self._move_back(each.since) for each in self.period.steps.windows)
+        edges = {window.since, window.until}
+        edges |= {round_down_to_period(at, resolution) for at in starts}
+        return Steps(window, max(self.period.step, resolution), tuple(sorted(edges)))
 
     @property
-    def step_duration(self) -> timedelta:
-        """The earlier series' step: the chart's own, or longer if only coarser rollups remain."""
-        return max(
-            self.period.step,
-            rollup_bucket_size_at(self.period.step_aligned_window.since - self.lookback_duration),
-        )
-
-    @property
-    def step_aligned_window(self) -> TimeWindow:
-        """The time window of the earlier series, extended to whole steps."""
-        drawn = self.period.step_aligned_window
-        step = self.step_duration
-        since = round_down_to_period(
-            drawn.since - self.lookback_duration,
-            rollup_bucket_size_at(drawn.since - self.lookback_duration),
-        )
-        steps_rounded_up = -((since - drawn.until + self.lookback_duration) // step)
-        return TimeWindow(since, since + step * steps_rounded_up)
+    def is_coarser(self) -> bool:
+        """Whether one of the earlier steps stands for several of the chart's."""
+        return self.steps.length > self.period.step
 
     def earlier_step_index_for(self, at: datetime) -> int:
         """Return the position in the earlier series of the step compared with ``at``."""
-        return (at - self.lookback_duration - self.step_aligned_window.since) // self.step_duration
+        return self.steps.index_of(self._move_back(at))
+
+    @property
+    def _bounds(self) -> tuple[datetime, datetime]:
+        window = self.period.window
+        since, until = self._move_back(window.since), self._move_back(window.until)
+        if since >= until:  # the clocks skipped or repeated that time
+            until = since + max(window.length, self.period.step)
+        return since, until
+
+    def _move_back(self, at: datetime) -> datetime:
+        """Yesterday and last week have the same time on the reader's clock."""
+        if offset := _TIME_OFFSET_BY_COMPARISON.get(self.period.vs):
+            return (at.astimezone(request_time_zone()) - offset).astimezone(UTC)
+        return at - self.period.window.length

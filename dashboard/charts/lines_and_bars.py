@@ -3,9 +3,13 @@
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import Final
+
+from fencepost.deliveries.filters import format_time_bound
+from fencepost.stats.figures import MINUTE, TimeWindow, round_up_to_period
+from fencepost.stats.periods import Steps
 
 _ONE_DAY: Final = timedelta(days=1)
 _MIN_BAR_HEIGHT_PERCENT: Final = (
@@ -56,13 +60,14 @@ class BarChart:
     x_ticks: tuple[ChartAxisTick, ...]
     y_ticks: tuple[ChartAxisTick, ...]
     totals: Mapping[str, int]
-    step: timedelta
+    steps: Steps
     earlier: ComparisonSeries | None
     earlier_path: str
+    edges: str  # from ``format_edges``
 
     def x_percent(self, at: datetime) -> float | None:
         """Return the position of a time, or None if it is outside the chart."""
-        share = (at - self.bars[0].at) / (self.step * len(self.bars))
+        share = self.steps.share_before(at)
         return round(100 * share, 3) if 0 <= share <= 1 else None
 
 
@@ -95,9 +100,10 @@ class LineChart:
     x_ticks: tuple[ChartAxisTick, ...]
     y_ticks: tuple[ChartAxisTick, ...]
     write: ValueFormatter
-    step: timedelta
+    steps: Steps
     earlier: ComparisonSeries | None
     earlier_path: str
+    edges: str  # from ``format_edges``
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,33 +126,33 @@ class ComparisonSeries:
 
 
 def lay_out_bar_chart(
-    slots: Sequence[tuple[datetime, Mapping[str, int]]],
+    slots: Sequence[Mapping[str, int]],
     *,
     keys: Mapping[str, str],
-    step: timedelta,
-    until: datetime,
-    zone: tzinfo = UTC,
+    steps: Steps,
+    has_ended: bool,
     earlier: ComparisonSeries | None = None,
 ) -> BarChart:
-    """Lay out a bar for each ``(start, values)`` slot. The data ends at ``until``.
+    """Lay out a bar for the values of each step.
 
     The first key rises above the zero line, and the others hang below it.
     """
     first, *others = keys
-    highest = max((numbers[first] for _, numbers in slots), default=0)
-    deepest = max((sum(numbers[key] for key in others) for _, numbers in slots), default=0)
+    highest = max((numbers[first] for numbers in slots), default=0)
+    deepest = max((sum(numbers[key] for key in others) for numbers in slots), default=0)
     earlier_values = earlier.non_null_values if earlier else ()
     scale = diverging_scale(max([highest, *earlier_values]), deepest)
     bars = []
-    for (at, numbers), (x, width) in zip(slots, _column_x_and_widths(len(slots)), strict=True):
-        is_growing = at + step > until
+    columns = _column_x_and_widths(len(slots))
+    for window, numbers, (x, width) in zip(steps.windows, slots, columns, strict=True):
+        is_growing = not has_ended and window.until == steps.window.until < steps.edges[-1]
         summary = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
-        title = f"{format_step_time_range(at, step, zone)}: {summary}"
+        title = f"{format_step_time_range(window, steps)}: {summary}"
         if is_growing:
             title += " so far"
         bars.append(
             StackedBar(
-                at,
+                window.since,
                 x,
                 width,
                 tuple(_stack_sections_around_zero(numbers, keys, scale)),
@@ -157,52 +163,62 @@ def lay_out_bar_chart(
     return BarChart(
         keys=keys,
         bars=tuple(bars),
-        x_ticks=tuple(time_axis_ticks([at for at, _ in slots], step, zone)),
+        x_ticks=tuple(time_axis_ticks(steps)),
         y_ticks=scale.ticks,
-        totals={key: sum(numbers[key] for _, numbers in slots) for key in keys},
-        step=step,
+        totals={key: sum(numbers[key] for numbers in slots) for key in keys},
+        steps=steps,
         earlier=earlier,
         earlier_path=_comparison_svg_path(earlier, scale),
+        edges=format_edges(steps),
     )
 
 
 def lay_out_line_chart(
-    slots: Sequence[tuple[datetime, Mapping[str, float | None], int | None]],
+    slots: Sequence[tuple[Mapping[str, float | None], int | None]],
     *,
     keys: Mapping[str, str],
-    step: timedelta,
+    steps: Steps,
     scale: YAxisScale,
     write: ValueFormatter,
-    zone: tzinfo = UTC,
     earlier: ComparisonSeries | None = None,
 ) -> LineChart:
-    """Lay out lines through ``(start, values, sample size)`` slots. ``write`` formats a value."""
+    """Lay out lines through each step's values and sample size. ``write`` formats a value."""
     points = tuple(
         LineChartStep(
-            at=at,
+            at=window.since,
             x=x,
             width=width,
             values=values,
             y={key: _y_position(values[key], scale) for key in keys},
             count=count,
-            title=f"{format_step_time_range(at, step, zone)}: "
+            title=f"{format_step_time_range(window, steps)}: "
             + _format_labelled_values(keys, values, count, write),
         )
-        for (at, values, count), (x, width) in zip(
-            slots, _column_x_and_widths(len(slots)), strict=True
+        for window, (values, count), (x, width) in zip(
+            steps.windows, slots, _column_x_and_widths(len(slots)), strict=True
         )
     )
     return LineChart(
         keys=keys,
         points=points,
         paths={key: _line_svg_path([point.y[key] for point in points]) for key in keys},
-        x_ticks=tuple(time_axis_ticks([at for at, *_ in slots], step, zone)),
+        x_ticks=tuple(time_axis_ticks(steps)),
         y_ticks=scale.ticks,
         write=write,
-        step=step,
+        steps=steps,
         earlier=earlier,
         earlier_path=_comparison_svg_path(earlier, scale),
+        edges=format_edges(steps),
     )
+
+
+def format_edges(steps: Steps) -> str:
+    """List the times at which a selection in a chart can begin or end."""
+    times = [
+        steps.window.since,
+        *(round_up_to_period(each.until, MINUTE) for each in steps.windows),
+    ]
+    return " ".join(format_time_bound(at)[0] for at in times)
 
 
 def format_count(value: float) -> str:
@@ -254,15 +270,15 @@ def _format_labelled_values(
     return ", ".join([*phrases, f"of {count:,}"]) if count else "no data"
 
 
-def format_step_time_range(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
-    """Format a time step, omitting the end of a one-minute step."""
-    begin = at.astimezone(zone)
-    end = (at.astimezone(UTC) + step).astimezone(zone)
-    if step <= timedelta(minutes=1):
+def format_step_time_range(window: TimeWindow, steps: Steps) -> str:
+    """Format the time that a step covers, omitting the end of a one-minute step."""
+    begin = window.since.astimezone(steps.zone)
+    end = window.until.astimezone(steps.zone)
+    if steps.length <= timedelta(minutes=1):
         return f"{begin:%H:%M}{_z_suffix_if_utc(begin)}"
-    if step < _ONE_DAY:
+    if steps.length < _ONE_DAY:
         return f"{begin:%d %b %H:%M}\N{EN DASH}{end:%H:%M}{_z_suffix_if_utc(end)}"
-    return f"{begin:%Y-%m-%d %H:%M}{_z_suffix_if_utc(begin)}, {step // _ONE_DAY} d"
+    return f"{begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M}{_z_suffix_if_utc(end)}"
 
 
 def _z_suffix_if_utc(at: datetime) -> str:
@@ -376,14 +392,10 @@ def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> YAxisSc
     )
 
 
-def time_axis_ticks(
-    step_starts: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
-) -> Iterator[ChartAxisTick]:
+def time_axis_ticks(steps: Steps) -> Iterator[ChartAxisTick]:
     """Yield as many ticks at round times as fit."""
-    if not step_starts:
-        return
-    first = step_starts[0].astimezone(UTC)
-    total_span = step * len(step_starts)
+    first, zone = steps.edges[0], steps.zone
+    total_span = steps.length * (len(steps.edges) - 1)
     gap = next(
         (each for each in _TIME_TICK_INTERVALS if each * _MAX_TICKS_PER_AXIS >= total_span),
         _TIME_TICK_INTERVALS[-1],
@@ -391,9 +403,7 @@ def time_axis_ticks(
     # Step in local wall-clock time, so that ticks stay on round times across a DST change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)
-    while (
-        x := 100 * ((local.astimezone(UTC) - first) / total_span)
-    ) <= 100 - _TICK_EDGE_MARGIN_PERCENT:
+    while (x := 100 * steps.share_before(local.astimezone(UTC))) <= 100 - _TICK_EDGE_MARGIN_PERCENT:
         exists = local.astimezone(UTC).astimezone(zone) == local
         if x >= _TICK_EDGE_MARGIN_PERCENT and exists:
             time = f"{local:%H:%M}{_z_suffix_if_utc(local)}"

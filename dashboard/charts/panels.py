@@ -28,10 +28,7 @@ from fencepost.dashboard.ui.names import first_subscription_added_at, subscripti
 from fencepost.dashboard.ui.periods import (
     COMPARISON_PERIOD_LABELS,
     StatisticsPageParams,
-    choose_chart_step_size,
-    first_chart_step_start,
     min_ms_of_percentile,
-    rollup_bucket_size_at,
 )
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.states import UNFINISHED
@@ -41,6 +38,7 @@ from fencepost.health.incidents import Incident
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
+    MINUTE,
     DeliveryMetrics,
     DurationKind,
     Percentiles,
@@ -49,6 +47,7 @@ from fencepost.stats.figures import (
     round_up_to_period,
 )
 from fencepost.stats.histograms import MAX_RELATIVE_ERROR
+from fencepost.stats.periods import Steps, choose_step_length, resolve_period
 from fencepost.stats.trends import (
     MAX_BACKLOG_COUNTED,
     TREND_WINDOW,
@@ -155,6 +154,7 @@ class PeriodCharts:
 
     def __init__(self, period: StatisticsPageParams) -> None:
         self._period = period
+        self._steps = period.steps
         self.comparison = ComparisonPeriod(period)
 
     @classmethod
@@ -162,9 +162,9 @@ class PeriodCharts:
         """Return the charts of an endpoint, from just before an incident to just after it."""
         end = max(incident.settled_at or g.now, incident.last_failure_at)
         margin = max((end - incident.began_at) / 10, _MIN_INCIDENT_MARGIN)
-        window = TimeWindow(min(incident.began_at, g.now) - margin, min(end + margin, g.now))
-        step = max(choose_chart_step_size(window), rollup_bucket_size_at(window.since))
-        window = TimeWindow(first_chart_step_start(window, step), window.until)
+        since, until = min(incident.began_at, g.now) - margin, end + margin
+        window = resolve_period(since, until, g.now)
+        step = choose_step_length(since, until, g.now)
         period = StatisticsPageParams(
             since=window.since,
             until=window.until,
@@ -179,9 +179,7 @@ class PeriodCharts:
     def metrics_time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
-        series = self._read_time_series(
-            period.window, period.step, period.step_aligned_window.since
-        )
+        series = self._read_time_series(self._steps)
         totals = read_counters_and_histograms(
             ctx.conn, period.window, period.sub, tenant=period.effective_tenant
         )
@@ -190,27 +188,35 @@ class PeriodCharts:
     @cached_property
     def attempt_outcome_chart(self) -> BarChart:
         """Stacked bars of attempt outcomes."""
-        share = self._period.step / self.comparison.step_duration
         return lines_and_bars.lay_out_bar_chart(
             [
-                (
-                    at,
-                    {
-                        "delivered": each.delivered,
-                        "failed": each.retried_failure_count,
-                        "dead": each.dead,
-                    },
-                )
-                for at, each in self.metrics_time_series.steps
+                {
+                    "delivered": each.delivered,
+                    "failed": each.retried_failure_count,
+                    "dead": each.dead,
+                }
+                for _, each in self.metrics_time_series.steps
             ],
             keys=_PORTAL_OUTCOME_LABELS if is_portal_request() else ATTEMPT_OUTCOME_LABELS,
-            step=self._period.step,
-            until=self._period.window.until,
-            zone=presentation.viewer_time_zone(),
-            earlier=self._build_comparison_series(
-                "delivered", lambda each: share * each.delivered, presentation.format_throughput
-            ),
+            steps=self._steps,
+            has_ended=self._period.has_ended,
+            earlier=self._build_earlier_throughput(),
         )
+
+    def _build_earlier_throughput(self) -> ComparisonSeries | None:
+        """Where only hours are kept, each step is compared with its share of the hour."""
+        comparison = self.comparison
+        series = self._build_comparison_series(
+            "delivered", lambda each: each.delivered, presentation.format_throughput
+        )
+        if series is None or not comparison.is_coarser:
+            return series
+        hours = comparison.steps.windows
+        values = []
+        for step, value in zip(self._steps.windows, series.values, strict=True):
+            hour = hours[comparison.earlier_step_index_for(step.since)]
+            values.append(value and value * min(1, step.length / hour.length))
+        return replace(series, values=values)
 
     @property
     def fenced_write_x_positions(self) -> Sequence[float]:
@@ -227,26 +233,22 @@ class PeriodCharts:
     def backlog_chart(self) -> LineChart:
         """The backlog at the end of each step."""
         sizes = self._backlog_size_per_step(self.metrics_time_series, self._period.window.until)
-        step = self._period.step
         active = (at for at, each in self.metrics_time_series.steps if each != DeliveryMetrics())
         began = min(first_subscription_added_at() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_period_series) is not None:
-            earlier_backlog = self._backlog_size_per_step(
-                series, self.comparison.step_aligned_window.until
-            )
+            earlier_backlog = self._backlog_size_per_step(series, self.comparison.window.until)
             earlier = self._align_earlier_values("backlog", earlier_backlog, format_count)
         earlier_sizes = earlier.non_null_values if earlier else ()
         return lines_and_bars.lay_out_line_chart(
             [
-                (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
-                for (at, _), size in zip(self.metrics_time_series.steps, sizes, strict=True)
+                ({"backlog": size if began < end else None}, None)
+                for end, size in zip(self._steps.edges[1:], sizes, strict=True)
             ],
             keys={"backlog": "backlog"},
-            step=self._period.step,
+            steps=self._steps,
             scale=lines_and_bars.linear_scale(max([*sizes, *earlier_sizes]), write=format_count),
             write=format_count,
-            zone=presentation.viewer_time_zone(),
             earlier=earlier,
         )
 
@@ -254,11 +256,11 @@ class PeriodCharts:
     def duration_percentile_chart(self) -> LineChart:
         """Percentile lines for the selected segment."""
         slots = []
-        for at, figures in self.metrics_time_series.steps:
+        for _, figures in self.metrics_time_series.steps:
             percentiles = figures.percentiles_of_segment(self._period.seg)
             sample_size = percentiles.count if percentiles else 0
-            slots.append((at, percentiles_ms(percentiles), sample_size))
-        values = [value for _, each, _ in slots for value in each.values() if value is not None]
+            slots.append((percentiles_ms(percentiles), sample_size))
+        values = [value for each, _ in slots for value in each.values() if value is not None]
         earlier = self._build_comparison_series(
             "p95",
             lambda each: percentiles_ms(each.percentiles_of_segment(self._period.seg))["p95"],
@@ -269,10 +271,9 @@ class PeriodCharts:
         return lines_and_bars.lay_out_line_chart(
             slots,
             keys=PERCENTILE_LABELS,
-            step=self._period.step,
+            steps=self._steps,
             scale=lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS),
             write=presentation.format_precise_duration_ms,
-            zone=presentation.viewer_time_zone(),
             earlier=earlier,
         )
 
@@ -287,14 +288,13 @@ class PeriodCharts:
         if earlier:
             rates += earlier.non_null_values
         return lines_and_bars.lay_out_line_chart(
-            [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
+            [({"retries": each.retry_rate}, each.ended) for _, each in steps],
             keys={"retries": "retry rate"},
-            step=self._period.step,
+            steps=self._steps,
             scale=lines_and_bars.linear_scale(
                 max([0.1, *rates]), write=lambda share: f"{100 * share:.0f} %"
             ),
             write=presentation.format_percent,
-            zone=presentation.viewer_time_zone(),
             earlier=earlier,
         )
 
@@ -359,14 +359,13 @@ class PeriodCharts:
     @cached_property
     def _step_urls(self) -> Sequence[str]:
         period = self._period
-        counted = self._period.rollup_aligned_window
         # url_for is slow, so call it once and append each time step's parameters by hand.
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         separator = "&" if "?" in url else "?"
         steps = []
-        for at, _ in self.metrics_time_series.steps:
-            (since,) = format_time_bound(max(at, counted.since))
-            (until,) = format_time_bound(min(at + period.step, counted.until))
+        for window in self._steps.windows:
+            (since,) = format_time_bound(window.since)
+            (until,) = format_time_bound(round_up_to_period(window.until, MINUTE))
             steps.append(f"{url}{separator}from={since}&to={until}")
         return steps
 
@@ -403,16 +402,12 @@ class PeriodCharts:
             if (x := self.attempt_outcome_chart.x_percent(incident.began_at)) is not None
         ]
 
-    def _read_time_series(
-        self, window: TimeWindow, step: timedelta, begins_at: datetime
-    ) -> TimeSeries:
+    def _read_time_series(self, steps: Steps) -> TimeSeries:
         period = self._period
         return read_metrics_time_series(
             ctx.conn,
-            window,
-            step,
+            steps,
             period.sub,
-            begins_at=begins_at,
             of=(*DURATION_KINDS_IN_SEGMENT[period.seg], DurationKind.PARKED),
             tenant=period.effective_tenant,
         )
@@ -421,10 +416,10 @@ class PeriodCharts:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
         size = self.backlog_trend.size
-        if (end := round_up_to_period(until, rollup_bucket_size_at(until))) < g.now:
+        if until < g.now:
             size -= read_counters_and_histograms(
                 ctx.conn,
-                TimeWindow(end, g.now),
+                TimeWindow(until, g.now),
                 period.sub,
                 of=(DurationKind.PARKED,),
                 tenant=period.effective_tenant,
@@ -436,8 +431,7 @@ class PeriodCharts:
     def _earlier_period_series(self) -> TimeSeries | None:
         if not self._period.vs:
             return None
-        drawn = self.comparison.step_aligned_window
-        return self._read_time_series(drawn, self.comparison.step_duration, drawn.since)
+        return self._read_time_series(self.comparison.steps)
 
     def _build_comparison_series(
         self, name: str, value_of: Callable[[DeliveryMetrics], float | None], write: ValueFormatter
@@ -451,12 +445,12 @@ class PeriodCharts:
     ) -> ComparisonSeries:
         """Pick the earlier period's value for each time step of the displayed period."""
         comparison = self.comparison
-        steps = self.metrics_time_series.steps
+        steps = self._steps.windows
         name = f"{name}, {comparison.name}"
         if self.earlier_period_totals == DeliveryMetrics():
             return ComparisonSeries(f"{name} (no data)", [None] * len(steps), write)
-        if comparison.step_duration > self._period.step:
+        if comparison.is_coarser:
             name += " (hourly)"
         return ComparisonSeries(
-            name, [values[comparison.earlier_step_index_for(at)] for at, _ in steps], write
+            name, [values[comparison.earlier_step_index_for(each.since)] for each in steps], write
         )

@@ -11,7 +11,8 @@ from flask import g
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.tail import Share, has_only_filters_of_statistics, list_url, name_causes
+from fencepost.dashboard.ui.counts import has_only_filters_of_statistics
+from fencepost.dashboard.ui.tail import Share, list_url, name_causes
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.grouping import group_by
 from fencepost.stats.figures import DeliveryMetrics

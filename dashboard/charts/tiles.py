@@ -30,6 +30,11 @@ class Tiles:
         return ComparisonPeriod(self.period)
 
     @property
+    def explanation(self) -> str:
+        """How the period and the earlier one differ from what was asked for, if they do."""
+        return f"{self.period.explanation} {self.comparison_period.explanation}".strip()
+
+    @property
     def throughput_change_percent(self) -> float | None:
         """The change in successful deliveries per minute, in percent."""
         if not (self.before.delivered and self._can_compare_periods):

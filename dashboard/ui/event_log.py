@@ -16,6 +16,7 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.lists import fetch_or_look_up
 from fencepost.dashboard.ui.log_filter import LogFilter
 from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.dashboard.ui.periods import ListPeriod
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.ui.search import understand
@@ -105,7 +106,7 @@ def _has_lines_since(since: datetime, log: LogFilter) -> bool:
 def _read_page_of_lines(
     log: LogFilter, limit: int, after: KeysetPosition | None, until: datetime | None
 ) -> _LogPage:
-    scope = log.with_tab.with_absolute_times(g.now)
+    scope = ListPeriod(log.with_tab).scope.with_absolute_times(g.now)
     if until:
         scope = replace(scope, until=min(cast("datetime", scope.until or until), until))
     if can_list_events(scope) and not scope.as_sent and (log.passed_by or not scope.sub):

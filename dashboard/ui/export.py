@@ -18,12 +18,13 @@ from fencepost.dashboard.db.database import (
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.names import any_tenant_exists, subscription_names_by_id
+from fencepost.dashboard.ui.presentation import format_time_to_millisecond
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.models import Delivery
 from fencepost.store.history import deliveries
 from fencepost.store.lists import resolve_relative_times
-from fencepost.text import escape_multiline_text, format_timestamp
+from fencepost.text import escape_multiline_text
 
 MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
 EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
@@ -115,8 +116,9 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
             [
                 row.id, row.event_id, row.event_type, row.subscription_id,
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
-                row.last_status, row.last_error, row.dead_reason, format_timestamp(received_at),
-                "" if row.dead_at is None else format_timestamp(row.dead_at), row.tenant,
+                row.last_status, row.last_error, row.dead_reason,
+                format_time_to_millisecond(received_at),
+                row.dead_at and format_time_to_millisecond(row.dead_at), row.tenant,
             ][columns] + [", ".join(refs)]
             for row, refs, received_at in zip(
                 page.rows[:rows_left], references, receipts, strict=False

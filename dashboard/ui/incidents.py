@@ -219,7 +219,7 @@ def link_what_is_apart(report: IncidentReport) -> list[tuple[str, str]]:
     return [
         (words, delivery_list_url(scope))
         for kind, scope in scopes.items()
-        if (words := report.account.apart_in_words(noun, kinds=[kind]))
+        if (words := report.account.apart_in_words(noun, [kind], presentation.viewer_time_zone()))
     ]
 
 

@@ -8,7 +8,7 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.lists import FilterMatchCount, count_matching_deliveries
+from fencepost.dashboard.ui.counts import FilterMatchCount, count_matching_deliveries
 from fencepost.dashboard.ui.replay_choice import ANY_TIME
 from fencepost.dashboard.ui.statuses import BACKLOG_PARTS, BacklogPart, list_backlog_parts
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids

@@ -12,11 +12,9 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import (
-    current_request_connection,
-)
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.counts import FilterMatchCount, count_matching_deliveries
 from fencepost.dashboard.ui.filters import (
     FilterChip,
     active_filter_chips,
@@ -26,6 +24,7 @@ from fencepost.dashboard.ui.filters import (
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
 from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.dashboard.ui.periods import ListPeriod
 from fencepost.dashboard.ui.search import Search
 from fencepost.dashboard.ui.unsent import (
     SCAN_LIMIT_AMONG_DELIVERIES,
@@ -41,19 +40,12 @@ from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.ids import uuid7_timestamp
-from fencepost.models import MAX_ROWS_COUNTED, Delivery
+from fencepost.models import Delivery
 from fencepost.stats.counted import FoundDeliveries
-from fencepost.stats.figures import TimeWindow
-from fencepost.store.history.deliveries import count_within_scan_limit
-from fencepost.store.statistics.figures import (
-    NO_DURATIONS_OR_DLQ_REASONS,
-    read_counters_and_histograms,
-)
 
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW_ROWS_COUNTED: Final = 100
 LAST_PAGE_CURSOR: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
-_ESTIMATE_SIGNIFICANT_DIGITS: Final = 3  # an estimated match count is rounded to this many digits
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +113,10 @@ def read_delivery_list_page(
     preserved_params = preserved_params or {}
     share_url = url_with_absolute_times(conn, endpoint, user_filter, preserved_params)
     listed = _read_rows(
-        scope, search.similar_events, limit, _read_place(fingerprint, after, before)
+        ListPeriod(scope).scope,
+        search.similar_events,
+        limit,
+        _read_place(fingerprint, after, before),
     )
     page = listed.page
     rows = [row for row in page.rows if isinstance(row, Delivery)]
@@ -187,20 +182,21 @@ def _read_rows(
     fetch = partial(ops.deliveries.list_delivery_page, ctx, limit=limit, **place)
     is_backwards = bool(place["before"] or place["is_from_end"])
     page, found = fetch_or_look_up(scope, fetch, limit, is_backwards=is_backwards)
-    stopped_at = _partial_scan_cutoff_time(page, limit)
-    if found:
-        count = count_matching_deliveries(replace(scope, id=tuple(found.ids))).count
-        matched = FilterMatchCount(count, found.is_whole)
-    elif stopped_at and not any(place.values()):  # counting would scan the same rows again
-        matched = FilterMatchCount(len(page.rows), False)
+    if found and found.is_whole:
+        matched = count_matching_deliveries(replace(scope, id=tuple(found.ids)))
     else:
         matched = count_matching_deliveries(scope)
+    if matched.ids is not None and _has_stopped_early(page, limit, is_backwards=is_backwards):
+        page = fetch(replace(scope, id=tuple(matched.ids))) if matched.ids else Page([], None, None)
+        found = None
+    if not matched.is_whole:  # the rows may have been looked up beyond what was counted
+        matched = replace(matched, count=max(matched.count, len(page.rows)))
     merged, events_looked_to = add_unsent_events(page, scope, events, limit, **place)
     return _ListedRows(
         scope,
         merged,
         matched,
-        stopped_at,
+        _partial_scan_cutoff_time(page, limit),
         events_looked_to,
         has_gaps=bool(found and not found.is_whole),
         top=scope.sort_key_of(page.rows[0]) if page.rows else None,
@@ -233,7 +229,7 @@ def fetch_or_look_up(
 ) -> tuple[Page[Delivery], FoundDeliveries | None]:
     """Scan for a page. If that stops early, let the statistics say where a figure's rows are."""
     page = fetch(scope)
-    has_stopped_early = len(page.rows) < limit and (page.prev if is_backwards else page.next)
+    has_stopped_early = _has_stopped_early(page, limit, is_backwards=is_backwards)
     if not has_stopped_early or scope.counted in {None, BACKLOG_STATISTIC_NAME}:
         return page, None
     found = ops.counted.find_counted(ctx, scope, g.now)
@@ -247,6 +243,10 @@ def fetch_or_look_up(
     if is_backwards or len(looked_up.rows) == len(page.rows):
         return page, None
     return replace(looked_up, next=scope.sort_key_of(looked_up.rows[-1])), found
+
+
+def _has_stopped_early(page: Page[Delivery], limit: int, *, is_backwards: bool) -> bool:
+    return len(page.rows) < limit and bool(page.prev if is_backwards else page.next)
 
 
 def _read_place(fingerprint: str, after: str | None, before: str | None) -> dict[str, Any]:
@@ -288,7 +288,7 @@ def count_rows_since_load(scope: DeliveryFilter) -> RowsAddedSinceLoad:
     count = 0
     if not is_only_unsent():
         page = ops.deliveries.list_delivery_page(
-            ctx, scope, limit=MAX_NEW_ROWS_COUNTED, before=before
+            ctx, ListPeriod(scope).scope, limit=MAX_NEW_ROWS_COUNTED, before=before
         )
         count = len(page.rows)
     loaded = request.args.get("loaded") or None
@@ -306,70 +306,3 @@ def _read_page_size() -> int:
     if text not in PREFERENCES["rows"].values:
         raise InvalidInputError("limit", f"limit is one of {', '.join(map(str, PAGE_SIZES))}")
     return int(text)
-
-
-# Match counts
-
-
-@dataclass(frozen=True, slots=True)
-class FilterMatchCount:
-    """The number of rows that match a filter."""
-
-    count: int  # MAX_ROWS_COUNTED + 1 means "more than MAX_ROWS_COUNTED"
-    is_whole: bool  # False if the query gave up before it had examined every row
-    # An estimate from the delivery statistics, if over MAX_ROWS_COUNTED rows match.
-    about: int | None = None
-
-    @property
-    def as_sentence(self) -> str:
-        """The count as a sentence."""
-        if self.about is not None:
-            return f"About {self.about:,} match."
-        if self.count > MAX_ROWS_COUNTED:
-            return f"More than {MAX_ROWS_COUNTED:,} match."
-        if not (self.count or self.is_whole):
-            return "None found yet."
-        verb = "matches" if self.count == 1 else "match"
-        text = f"{self.count:,} {verb}."
-        return text if self.is_whole else f"At least {text} The count stopped early."
-
-    @property
-    def as_short_label(self) -> str:
-        """The count for a button, with a plus sign if there may be more."""
-        text = presentation.format_capped_count(self.count, MAX_ROWS_COUNTED)
-        return text if self.is_whole else f"{text}+"
-
-
-def count_matching_deliveries(
-    scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
-) -> FilterMatchCount:
-    """Count the deliveries that match a filter. The count stops at ``cap + 1``."""
-    matches = count_within_scan_limit(current_request_connection(), scope, cap)
-    estimate = _estimate_match_count(scope) if matches.count > MAX_ROWS_COUNTED else None
-    return FilterMatchCount(matches.count, matches.is_whole, estimate)
-
-
-def _estimate_match_count(scope: DeliveryFilter) -> int | None:
-    """Estimate the count from the statistics, if they can express the filter."""
-    if scope.since is None:
-        # With no start time, the delivery statistics would also count deliveries since deleted.
-        return None
-    supported = DeliveryFilter(
-        sub=scope.sub, tenant=scope.tenant[:1], since=scope.since, until=scope.until
-    )
-    if scope != supported:
-        return None
-    pinned = scope.with_absolute_times(g.now)
-    window = TimeWindow(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # now datetimes
-    tenant = next(iter(scope.tenant), g.actor.tenant)
-    subs: Sequence[UUID | None] = scope.sub or (None,)
-    conn = current_request_connection()
-    count = sum(
-        read_counters_and_histograms(
-            conn, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
-        ).received
-        for sub in subs
-    )
-    if count <= MAX_ROWS_COUNTED:
-        return None
-    return round(count, _ESTIMATE_SIGNIFICANT_DIGITS - len(str(count)))

@@ -7,6 +7,7 @@ from uuid import UUID
 from flask import request, url_for
 
 from fencepost.dashboard.runtime import is_portal_request
+from fencepost.dashboard.ui.counts import count_matching_deliveries
 from fencepost.dashboard.ui.filters import (
     FilterBarForm,
     active_filter_chips,
@@ -14,6 +15,7 @@ from fencepost.dashboard.ui.filters import (
     read_delivery_filter,
 )
 from fencepost.dashboard.ui.names import read_enum_query_param
+from fencepost.dashboard.ui.periods import ListPeriod
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import UNFINISHED, State
@@ -77,8 +79,11 @@ def load_filter_bar_context(log: LogFilter) -> dict[str, Any]:
     }
     kept = {"show": log.params["show"], **in_bar}
     chips = active_filter_chips("events.index", params, {}, kept)
+    period = ListPeriod(log.with_tab)
     return {
-        "form": FilterBarForm(in_bar),
+        "form": FilterBarForm(in_bar | period.picker_params),
+        "period_note": period.explanation,
+        "counted": count_matching_deliveries(period.scope) if log.scope.counted else None,
         "apart": params,
         "listing": {"chips": chips, "clear_url": url_for("events.index")},
     }

@@ -1,5 +1,6 @@
 """Says who has stopped a subscription and why, as far as the reader may know."""
 
+from dataclasses import replace
 from datetime import datetime
 
 from flask import g
@@ -7,6 +8,7 @@ from flask import g
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
+from fencepost.dashboard.ui.presentation import localize_timestamps
 from fencepost.deliveries.filters import AuditLogFilter
 from fencepost.models import Subscription
 from fencepost.subscriptions.states import ChangeCause
@@ -17,6 +19,8 @@ def describe_stop(sub: Subscription, since: datetime | None) -> str:
     if sub.state != "paused":
         return ""
     cause = ChangeCause(sub.stop_cause or ChangeCause.OPERATOR)
+    if cause.is_automatic:
+        sub = replace(sub, paused_reason=localize_timestamps(str(sub.paused_reason)))
     if sub.off_at:
         is_hidden = g.actor.tenant and not (cause.is_automatic or cause is ChangeCause.CUSTOMER)
         return "" if is_hidden else f"({str(sub.paused_reason).removeprefix('turned off ')})"

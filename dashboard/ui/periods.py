@@ -1,8 +1,8 @@
-"""The time period of a statistics page, and the step size of its charts."""
+"""The period of a page with figures: what was asked for, and what the page says of it."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime, time, timedelta
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -13,20 +13,21 @@ from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS, check_start_before_end
+from fencepost.dashboard.ui.zones import request_time_zone
 from fencepost.deliveries import filters as read
+from fencepost.errors import InvalidInputError
 from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.ids import uuid7_timestamp
 from fencepost.stats.figures import (
+    DAY,
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
-    HOUR,
     MINUTE,
     TimeWindow,
     round_down_to_period,
-    round_up_to_period,
 )
 from fencepost.stats.histograms import MAX_RELATIVE_ERROR
-from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
+from fencepost.stats.periods import Steps, choose_step_length, divide_into_steps, resolve_period
 
 DEFAULT_PERIOD: Final = timedelta(hours=1)
 _DELIVERIES_IN_AUTOMATIC_PERIOD: Final = 50
@@ -36,21 +37,15 @@ COMPARISON_PERIOD_LABELS: Final = {
     "day": "yesterday",
     "week": "last week",
 }
-_MAX_CHART_STEPS: Final = 60
-_CHART_STEP_SIZES: Final = (
-    *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
-    *(timedelta(hours=hours) for hours in (1, 2, 3, 6)),
-    *(timedelta(days=days) for days in (1, 2, 7, 28)),
-)
 
 
 @dataclass(frozen=True, slots=True)
 class StatisticsPageParams:
     """The query parameters of a statistics page."""
 
-    since: datetime | timedelta  # absolute, or relative to now
+    since: datetime | timedelta  # as asked for: absolute, or relative to now
     until: datetime | timedelta | None  # None means now
-    window: TimeWindow  # ``since`` and ``until`` as timestamps
+    window: TimeWindow  # the period that the figures are of
     step: timedelta
     sub: UUID | None  # None means all subscriptions
     seg: str  # the kind of timeline segment whose percentiles are charted
@@ -64,19 +59,32 @@ class StatisticsPageParams:
         return self.tenant or cast("str | None", g.actor.tenant)
 
     @property
-    def window_length(self) -> timedelta:
-        """The length of the period."""
-        return self.window.until - self.window.since
+    def steps(self) -> Steps:
+        """The steps of its charts, in the reader's calendar."""
+        return divide_into_steps(self.window, self.step, g.now, request_time_zone())
 
     @property
-    def step_aligned_window(self) -> TimeWindow:
-        """The chart window, aligned to a step so that bars do not shift between refreshes."""
-        return TimeWindow(first_chart_step_start(self.window, self.step), self.window.until)
+    def has_ended(self) -> bool:
+        """Whether the period is in the past, and so does not grow."""
+        return _has_ended(self.window)
+
+    @property
+    def picker_bounds(self) -> tuple[str | None, str | None]:
+        """The values of ``from`` and ``to`` that the picker shows."""
+        return (None, None) if self.is_automatic else bounds_for_picker(self.since, self.until)
+
+    @property
+    def explanation(self) -> str:
+        """Sentences on how the period and its days differ from what was asked for, if they do."""
+        sentences = [explain_period(self.since, self.until)]
+        day_start = self.steps.edges[-1].astimezone(request_time_zone()).time()
+        if self.step >= DAY and day_start != time():
+            sentences.append(f"Each day is counted from {day_start:%H:%M}.")
+        return " ".join(filter(None, sentences))
 
     def length_in_minutes(self, created_at: datetime | None) -> float:
         """Return the period's length in minutes, leaving out any time before ``created_at``."""
-        since = self.window.since.replace(second=0, microsecond=0)
-        since = max(since, created_at or since)
+        since = max(self.window.since, created_at or self.window.since)
         return max(1.0, (self.window.until - since) / timedelta(minutes=1))
 
     @property
@@ -89,8 +97,7 @@ class StatisticsPageParams:
         """The period's label."""
         if self.until is None and self.start_as_url_param in PRESET_RANGE_LABELS:
             return PRESET_RANGE_LABELS[self.start_as_url_param]
-        since, until = map(format_time_to_minute, (self.window.since, self.window.until))
-        return f"{since} to {until}"
+        return describe_window(self.window)
 
     def query_params(self, **overrides: str | None) -> dict[str, Any]:
         """Return the canonical query parameters, overridden by ``overrides``, without defaults."""
@@ -114,19 +121,13 @@ class StatisticsPageParams:
         automatic = self.start_as_url_param if self.is_automatic else None
         return self.query_params(auto=automatic, **overrides)
 
-    @property
-    def rollup_aligned_window(self) -> TimeWindow:
-        """The period widened to whole rollups, which is the time that its statistics cover."""
-        return widen_to_rollups(self.window.since, self.window.until)
-
     def filter_of_figure(self, metric: str) -> read.DeliveryFilter:
         """Return the filter of the deliveries that a metric counts."""
-        window = self.rollup_aligned_window
         return read.DeliveryFilter(
             tenant=() if self.tenant in {None, TENANT_WILDCARD} else (str(self.tenant),),
             sub=(self.sub,) if self.sub else (),
-            since=window.since,
-            until=None if self.until is None else window.until,
+            since=self.window.since,
+            until=self.window.until if self.has_ended else None,
             counted=metric,
         )
 
@@ -140,9 +141,16 @@ class StatisticsPageParams:
         params: dict[str, Any] = scope.to_params()
         return url_for("deliveries.index", **params)
 
+    @property
+    def filter_of_list(self) -> read.DeliveryFilter:
+        """The filter of the deliveries created in the period, if a person picked it."""
+        scope = read.DeliveryFilter.from_json(self.delivery_list_params())
+        return replace(scope, sub=(self.sub,) if self.sub else ())
+
     def delivery_list_params(self) -> dict[str, str]:
         """Return the parameters that filter a list to the period, if a person picked it."""
-        return self.query_params(sub=None, seg=None, vs=None)
+        bounds = dict(zip(("from", "to"), self.picker_bounds, strict=True))
+        return self.query_params(sub=None, seg=None, vs=None, **bounds)
 
 
 def min_ms_of_percentile(ms: float) -> int:
@@ -150,17 +158,80 @@ def min_ms_of_percentile(ms: float) -> int:
     return int(ms / (1 + MAX_RELATIVE_ERROR))
 
 
-def rollup_bucket_size_at(at: datetime) -> timedelta:
-    """Return the size of the rollups that cover a time: a minute, or an hour for older data."""
-    return HOUR if at < round_down_to_period(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
+def describe_window(window: TimeWindow) -> str:
+    """Name a resolved period in the reader's zone."""
+    end = format_time_to_minute(window.until) if _has_ended(window) else "now"
+    return f"{format_time_to_minute(window.since)} to {end}"
 
 
-def widen_to_rollups(since: datetime, until: datetime) -> TimeWindow:
-    """Return the whole rollups that cover a time range."""
-    return TimeWindow(
-        round_down_to_period(since, rollup_bucket_size_at(since)),
-        round_up_to_period(until, rollup_bucket_size_at(until)),
-    )
+def _has_ended(window: TimeWindow) -> bool:
+    return window.until < cast("datetime", g.now)
+
+
+def is_widened_to_hours(since: datetime | timedelta, until: datetime | timedelta | None) -> bool:
+    """Return whether the figures for these bounds cover at least a minute that is outside them."""
+    window = resolve_period(since, until, g.now)
+    before = read.to_absolute_time(since, g.now) - window.since
+    after = window.until - read.to_absolute_time(until or g.now, g.now)
+    return bool(window.length) and max(before, after) >= MINUTE
+
+
+def explain_period(since: datetime | timedelta, until: datetime | timedelta | None) -> str:
+    """Say why the figures for these bounds are of another period. Empty if they are not."""
+    named = describe_window(resolve_period(since, until, g.now))
+    if is_widened_to_hours(since, until):
+        return f"Statistics older than a day are kept by the hour, so the period is {named}."
+    if isinstance(until, datetime) and until > g.now:
+        return f"{format_time_to_minute(until)} is still to come, so the period is {named}."
+    return ""
+
+
+def bounds_for_picker(
+    since: datetime | timedelta, until: datetime | timedelta | None
+) -> tuple[str, str | None]:
+    """Return ``from`` and ``to`` of the period that figures are of. A preset stays a preset."""
+    window = resolve_period(since, until, g.now)
+    (first,) = read.format_time_bound(since)
+    is_preset = first in PRESET_RANGE_LABELS and not _has_ended(window)
+    first_minute = round_down_to_period(read.to_absolute_time(since, g.now), MINUTE)
+    if first_minute != window.since and not is_preset:
+        (first,) = read.format_time_bound(window.since)
+    return first, read.format_time_bound(window.until)[0] if _has_ended(window) else None
+
+
+@dataclass(frozen=True, slots=True)
+class ListPeriod:
+    """The period of a list. That of a figure's list moves as the figure's does."""
+
+    asked: read.DeliveryFilter
+
+    @property
+    def scope(self) -> read.DeliveryFilter:
+        """The filter to read the list with."""
+        if (since := self._start_of_figure) is None:
+            return self.asked
+        window = resolve_period(since, self.asked.until, g.now)
+        until = window.until if _has_ended(window) else None
+        return replace(self.asked, since=window.since, until=until)
+
+    @property
+    def picker_params(self) -> dict[str, list[str]]:
+        """The parameters that the picker shows instead of those that were asked for."""
+        if (since := self._start_of_figure) is None:
+            return {}
+        first, last = bounds_for_picker(since, self.asked.until)
+        return {"from": [first], "to": [last] if last else []}
+
+    @property
+    def explanation(self) -> str:
+        """Why the list is of another period than was asked for. Empty if it is not."""
+        since = self._start_of_figure
+        return "" if since is None else explain_period(since, self.asked.until)
+
+    @property
+    def _start_of_figure(self) -> datetime | timedelta | None:
+        is_of_period = self.asked.counted not in {None, read.BACKLOG_STATISTIC_NAME}
+        return self.asked.since if is_of_period else None
 
 
 def read_period(
@@ -188,10 +259,11 @@ def read_period(
     is_automatic = requested_since is None and until is None
     since = _choose_period(sub, tenant) if is_automatic else requested_since or DEFAULT_PERIOD
     start = read.to_absolute_time(since, now)
-    end = now if until is None else read.to_absolute_time(until, now)
-    window = TimeWindow(start, end)
-    check_start_before_end(window.since, window.until)
-    step = max(choose_chart_step_size(window), rollup_bucket_size_at(window.since))
+    check_start_before_end(start, read.to_absolute_time(until or now, now))
+    if start >= now:
+        raise InvalidInputError("from", f"From ({format_time_to_minute(start)}) is in the future.")
+    window = resolve_period(since, until, now)
+    step = choose_step_length(since, until, now)
     vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
     return StatisticsPageParams(since, until, window, step, sub, seg, tenant, vs, is_automatic)
 
@@ -220,19 +292,3 @@ def _list_newest_delivery_ids(sub: UUID | None, tenant: str | None) -> Sequence[
     elif tenant := tenant or g.actor.tenant:
         query = query.where(Delivery.tenant == tenant)
     return db.session.scalars(query.limit(_DELIVERIES_IN_AUTOMATIC_PERIOD)).all()
-
-
-def first_chart_step_start(window: TimeWindow, step: timedelta) -> datetime:
-    """Return the start of the calendar-aligned step in which a window begins."""
-    return round_down_to_period(window.since, step)
-
-
-def choose_chart_step_size(window: TimeWindow) -> timedelta:
-    """Return a step size that divides a window into at most 60 steps."""
-    length = window.until - window.since
-    for step in _CHART_STEP_SIZES:
-        if step * _MAX_CHART_STEPS >= length:
-            return step
-    largest_step = _CHART_STEP_SIZES[-1]
-    multiple_rounded_up = -(-length // (largest_step * _MAX_CHART_STEPS))
-    return largest_step * multiple_rounded_up

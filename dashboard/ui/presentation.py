@@ -43,7 +43,7 @@ _DAY_SECONDS: Final = 86400
 _MINUTES_BY_RATE_UNIT: Final = {
     "a minute": 1, "an hour": 60, "a day": 1440, "a week": 7 * 1440, "a month": 30 * 1440,
 }  # fmt: skip
-_UTC_TIME_PATTERN: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z")
+_UTC_TIME_PATTERN: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d\.\d{3}Z| UTC)")
 _ATTEMPT_OUTCOME_STATES: Final = frozenset(
     {State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED}
 )
@@ -97,9 +97,11 @@ def localize_timestamps(sentence: str) -> str:
 
     def localize_match(match: re.Match[str]) -> str:
         try:
-            return format_time_to_millisecond(datetime.fromisoformat(match[0]))
+            moment = datetime.fromisoformat(match[0].replace(" UTC", "Z"))
         except ValueError:  # the text only looks like a date; a user may have typed it
             return match[0]
+        is_minute = match[1] == " UTC"
+        return format_time_to_minute(moment) if is_minute else format_time_to_millisecond(moment)
 
     return _UTC_TIME_PATTERN.sub(localize_match, sentence)
 
@@ -158,7 +160,7 @@ def _format_in_largest_unit(seconds: float) -> str:
 
 
 def format_capped_count(number: int, cap: int = MAX_ROWS_COUNTED) -> str:
-    """Format a count that stops at ``cap``: ``10,000+``."""
+    """Format a count that stops at ``cap``: ``100,000+``."""
     return f"{cap:,}+" if number > cap else f"{number:,}"
 
 

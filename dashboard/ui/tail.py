@@ -11,6 +11,7 @@ from flask import g, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.counts import has_only_filters_of_statistics
 from fencepost.dashboard.ui.log_filter import delivery_list_endpoint
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, DeliveryFilter
@@ -53,12 +54,6 @@ def summarize_tail(scope: DeliveryFilter) -> TailSummary | None:
     ]
     title = f"{segment.capitalize()}: {presentation.format_duration_ms(scope.min_ms)} or more"
     return TailSummary(title if is_end_to_end else f"{title}, by stages", tail.total, rows)
-
-
-def has_only_filters_of_statistics(scope: DeliveryFilter) -> bool:
-    """Return whether a figure's list has only a period, and at most one subscription and tenant."""
-    others = replace(scope, sub=scope.sub[1:], tenant=scope.tenant[1:], since=None, until=None)
-    return others == DeliveryFilter(counted=scope.counted)
 
 
 def name_causes(scope: DeliveryFilter, causes: Sequence[TailCause]) -> list[Share]:

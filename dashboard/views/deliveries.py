@@ -22,6 +22,7 @@ from fencepost.dashboard.ui.lists import (
 from fencepost.dashboard.ui.names import (
     decode_ids_from_url,
 )
+from fencepost.dashboard.ui.periods import ListPeriod
 from fencepost.dashboard.ui.rows import DeliveryListRows, read_requested_scale
 from fencepost.dashboard.ui.search import understand_or_find_similar
 from fencepost.dashboard.ui.tail import summarize_tail
@@ -51,6 +52,7 @@ def index() -> Response:
         search,
         preserved_params=kept,
     )
+    period = ListPeriod(search.scope)
     is_empty = not (listing.rows or listing.events)
     return render_page_or_fragment(
         "deliveries/list.html",
@@ -67,7 +69,8 @@ def index() -> Response:
             replace(search.scope, state=(), phase=None, paused=None, discarded=None)
         ),
         gone=frozenset(),
-        form=filters.FilterBarForm(filters.read_asked_params()),
+        form=filters.FilterBarForm({**filters.read_asked_params(), **period.picker_params}),
+        period_note=period.explanation,
         refusal=is_empty
         and search.scope.q
         and ops.sources.explain_refused_event(ctx, search.scope.q),
@@ -78,7 +81,7 @@ def index() -> Response:
 @requires_role("viewer")
 def export() -> Response:
     """Export the matching deliveries as CSV."""
-    return export_deliveries_as_csv(read_delivery_filter(), name="deliveries")
+    return export_deliveries_as_csv(ListPeriod(read_delivery_filter()).scope, name="deliveries")
 
 
 @blueprint.get("/_f/deliveries/rows")
@@ -87,7 +90,7 @@ def refresh_rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope = read_delivery_filter()
     ids = decode_ids_from_url(request.args.get("ids", ""))
-    current = ops.deliveries.reload_and_match_filter(ctx, scope, ids)
+    current = ops.deliveries.reload_and_match_filter(ctx, ListPeriod(scope).scope, ids)
     events: Sequence[UnsentEvent] = ()
     if event_ids := decode_ids_from_url(request.args.get("events", "")):
         events = read_unsent_page(EventListFilter(ids=event_ids), scope, limit=len(event_ids)).rows

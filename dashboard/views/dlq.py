@@ -15,6 +15,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
+from fencepost.dashboard.ui.counts import FilterMatchCount, count_matching_deliveries
 from fencepost.dashboard.ui.dead_groups import (
     ReplayableCountsByHealth,
     arrange_groups_by_cause,
@@ -34,8 +35,6 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.lists import (
-    FilterMatchCount,
-    count_matching_deliveries,
     count_rows_since_load,
     read_delivery_list_page,
 )
@@ -48,7 +47,7 @@ from fencepost.deliveries.places import Place
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.health.diagnosis import HealthDiagnosis
-from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
+from fencepost.models import MAX_ROWS_COUNTED, MAX_ROWS_SAMPLED, Delivery, Discard
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics.dead_groups import read_last_dlq_entry_time
@@ -193,7 +192,7 @@ def _read_outlook(
 ) -> ReplayableCountsByHealth:
     """Count what could be replayed. Groups ignore erasures, so a small number is recounted."""
     outlook = ReplayableCountsByHealth.from_groups(grouped, healths)
-    if not 0 < outlook.ready <= MAX_ROWS_COUNTED or grouped.as_of or grouped.newest:
+    if not 0 < outlook.ready <= MAX_ROWS_SAMPLED or grouped.as_of or grouped.newest:
         return outlook
     scope = replace(narrow_to_dead_letters(list_filter), sub=outlook.ready_subs, account=Place.DEAD)
     ready = min(outlook.ready, ops.dead_letters.count_matching_deliveries(ctx, scope))
@@ -203,7 +202,7 @@ def _read_outlook(
 def _read_outlook_if_few(list_filter: DeliveryFilter) -> ReplayableCountsByHealth | None:
     """Count what is ready for a view without groups, unless grouping would slow it down."""
     everything = narrow_to_dead_letters(DeliveryFilter())
-    if ops.dead_letters.count_matching_deliveries(ctx, everything) > MAX_ROWS_COUNTED:
+    if ops.dead_letters.count_matching_deliveries(ctx, everything) > MAX_ROWS_SAMPLED:
         return None
     grouped = ops.dead_letters.group_by_subscription(ctx, list_filter)
     if grouped.is_cut:

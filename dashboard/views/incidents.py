@@ -25,6 +25,7 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData, rows_per_page
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
+from fencepost.dashboard.ui.zones import request_time_zone
 from fencepost.deliveries.filters import parse_non_negative_int
 from fencepost.deliveries.pagination import Page
 from fencepost.health.incidents import Incident
@@ -194,7 +195,9 @@ def _read_incident_context(incident_id: str) -> dict[str, Any]:
     return {
         "story": report,
         "subscription": report.subscription,
-        "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
+        "headline": incident_headline(
+            report, for_customer=g.actor.tenant is not None, zone=request_time_zone()
+        ),
         "counts": incidents.account_figures(report),
         "links_apart": incidents.link_what_is_apart(report),
         "step": incidents.suggest_next_step(report),

@@ -34,7 +34,6 @@ from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
-from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
 from fencepost.health.failing_types import find_failing_types
@@ -158,7 +157,7 @@ def charts() -> Response:
     period = read_period()
     context = _common_template_context(period)
     checksum = read_rollup_checksum(
-        ctx.conn, period.step_aligned_window, period.sub, tenant=period.effective_tenant
+        ctx.conn, period.window, period.sub, tenant=period.effective_tenant
     )
     charts = PeriodCharts(period)
     version = (
@@ -226,7 +225,7 @@ def _metric_tiles_context(
 
 def _read_latest_deliveries(period: StatisticsPageParams) -> dict[str, Any]:
     """Load the newest deliveries, however old, unless a person has picked a period."""
-    scope = DeliveryFilter.from_json(period.query_params(seg=None, vs=None))
+    scope = period.filter_of_list
     rows = ops.deliveries.list_delivery_page(ctx, scope, limit=_MAX_LATEST_DELIVERIES).rows
     return {"drawn": DeliveryListRows(rows), "names": name_destinations(rows, ())}
 
@@ -332,7 +331,7 @@ class Overview:
     def tiles_etag_data(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
-            self.period.region_params(), self.digest, self.before,
+            self.period.region_params(), self.digest, self.before, self.tiles.explanation,
             presentation.format_rate(self.tiles.delivered_per_minute),
             self.fenced, self.census, self.workers.alive_or_late_count, self.keyless,
             sorted(self.workers.unable_to_deliver_by_reason),

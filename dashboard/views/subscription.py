@@ -46,7 +46,7 @@ from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.ui.scope import read_scope
 from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries import customer_wording
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter, to_absolute_time
 from fencepost.deliveries.reasons import Whose
 from fencepost.deliveries.retry import RetryPolicy
 from fencepost.deliveries.states import Fact, State
@@ -141,9 +141,7 @@ def charts_region(subscription_id: str) -> Response:
     id_ = page_context["id"]
     period = page_context["period"]
     subscription = subscriptions.get_subscription(ctx.conn, id_, with_removed=True)
-    checksum = read_rollup_checksum(
-        ctx.conn, period.step_aligned_window, id_, tenant=period.effective_tenant
-    )
+    checksum = read_rollup_checksum(ctx.conn, period.window, id_, tenant=period.effective_tenant)
     standing = backlog.read_backlog(ctx.conn, id_, tenant=g.actor.tenant)
     charts = PeriodCharts(period)
     version = (
@@ -305,7 +303,11 @@ def read_detail_tab_context(
             ctx, list_filter, limit=_MAX_RECENT_DELIVERIES
         ).rows
         return context | {"rows": rows, "drawn": DeliveryListRows(rows)}
-    window = TimeWindow(ANY_TIME, g.now + HOUR) if period.is_automatic else period.window
+    created = period.filter_of_list
+    window = TimeWindow(
+        to_absolute_time(created.since or ANY_TIME, g.now),
+        to_absolute_time(created.until or g.now + HOUR, g.now),
+    )
     answers = endpoints.count_by_http_status(ctx.conn, id_, window)
     size = sum(each.count for each in answers)
     return context | {

@@ -40,7 +40,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import Page
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.incidents import HealthStatus
-from fencepost.models import MAX_ROWS_COUNTED, Tenant
+from fencepost.models import MAX_ROWS_SAMPLED, Tenant
 from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import tenants
 from fencepost.store.health.incidents import IncidentFilter
@@ -143,7 +143,7 @@ def _count_due_deliveries() -> Counter[str]:
     }
     waiting: Counter[str] = Counter()
     for id_, tenant in _tenants_by_subscription_id(
-        Subscription.id.in_(list(counts)[:MAX_ROWS_COUNTED])
+        Subscription.id.in_(list(counts)[:MAX_ROWS_SAMPLED])
     ).items():
         waiting[tenant] += counts[id_]
     return waiting

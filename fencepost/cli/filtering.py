@@ -17,7 +17,12 @@ from fencepost.cli.terminal import (
     print_to_stderr,
 )
 from fencepost.deliveries.explanation import DEFERRAL_LABELS
-from fencepost.deliveries.filters import FILTER_PARAMETERS, DeliveryFilter, FilterParameter
+from fencepost.deliveries.filters import (
+    FILTER_PARAMETERS,
+    DeliveryFilter,
+    FilterParameter,
+    to_absolute_time,
+)
 from fencepost.deliveries.pagination import CursorCodec
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
@@ -120,13 +125,11 @@ def note_if_period_is_empty(db: Session, scope: DeliveryFilter) -> None:
     """Warn if --from and --to leave no time. That is no error, since a script may mean it."""
     if scope.since is None:
         return
-    from fencepost.store.statistics.figures import resolve_time_window
-
     now = read_database_time(db.conn)
-    window = resolve_time_window(db.conn, scope.since, scope.until)
-    if window.since >= min(window.until, now):
+    since = to_absolute_time(scope.since, now)
+    if since >= min(to_absolute_time(scope.until or now, now), now):
         today = now.astimezone(UTC).date()
-        day = min(window.since.astimezone(UTC).date(), today)
+        day = min(since.astimezone(UTC).date(), today)
         end = f" --to {day + timedelta(days=1)}" if day < today else ", without --to"
         print_to_stderr(
             "The period is empty: --from must be in the past, and earlier than --to."

@@ -60,7 +60,9 @@ def stats_command(
 ) -> None:
     """Show counts, latencies and retry rates.
 
-    TIME is absolute (2026-11-30T16:00Z) or relative to now (-15m, -24h, -7d).
+    TIME is absolute (2026-11-30T16:00Z) or relative to now (-15m, -24h, -7d). The period is
+    widened to whole minutes, or to whole hours where it is over a day old, and ends now at the
+    latest. The output names the period that was used.
     """
     bounds = {"from": since, "to": until}
     try:

@@ -5,7 +5,7 @@ Headlines, mail, lists, the portal, commands and buttons all take their figures 
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import Final, NamedTuple
 
 from fencepost.deliveries.places import Place
@@ -145,13 +145,15 @@ class Account:
         """The account of all that the endpoint lacks, as the API and the commands give it."""
         return sum(self.apart, replace(self, apart=()))
 
-    def apart_in_words(self, noun: str = "dead letter", kinds: Iterable[str] = _KINDS_APART) -> str:
+    def apart_in_words(
+        self, noun: str = "dead letter", kinds: Iterable[str] = _KINDS_APART, zone: tzinfo = UTC
+    ) -> str:
         """Count what the endpoint lacks apart from the incident, with dates. May be empty."""
         clauses = []
         for kind in kinds:
             part = sum((each for each in self.apart if each.kind == kind), Account())
             if (count := part.missing + part.to_close) and part.dated:
-                date = f"{'from' if count == 1 else 'up to'} {part.dated.astimezone(UTC):%Y-%m-%d}"
+                date = f"{'from' if count == 1 else 'up to'} {part.dated.astimezone(zone):%Y-%m-%d}"
                 words = _WORDS_IF_WAITING.get(kind, f"{kind} {noun}")
                 clauses.append(f"{format_count_with_noun(count, words)} {date}")
         return " and ".join(clauses)
@@ -258,7 +260,7 @@ class Account:
         count = f"Over {MAX_COUNTED:,}" if self.paused > MAX_COUNTED else f"{self.paused:,}"
         return f"{count} events wait, the oldest for {age}.{hold}"
 
-    def given_up_in_words(self, *, for_customer: bool) -> str:
+    def given_up_in_words(self, *, for_customer: bool, zone: tzinfo = UTC) -> str:
         """Say what will not arrive, and who gave it up. Empty if there is nothing."""
         periods = self.off_periods
         given_up = sum(each.unfetched for each in periods if each.given_up_at)
@@ -289,7 +291,7 @@ class Account:
         if self.later_erased:
             clauses.append(_describe_given_up(Place.ERASED, self.later_erased, "erased later", ()))
         if self.expired_before:
-            day = f"{self.expired_before.astimezone(UTC):%Y-%m-%d}"
+            day = f"{self.expired_before.astimezone(zone):%Y-%m-%d}"
             clauses.append(f"any that passed it by before {day} are no longer stored")
         return ", and ".join(clauses)
 

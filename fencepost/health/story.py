@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from enum import StrEnum
 from functools import partial
 from typing import Final, NamedTuple
@@ -162,7 +162,7 @@ class IncidentTimelineEntry:
     is_bad: bool = False
 
 
-def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
+def incident_headline(report: IncidentReport, *, for_customer: bool, zone: tzinfo = UTC) -> str:
     """Say in one line where the incident stands."""
     incident = report.incident
     sub = report.subscription
@@ -179,7 +179,7 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
         when = "after it recovered" if incident.recovered_at else "while it failed"
         return f"{name} was given to a tenant {when}"
     if incident.recovered_at or incident.settled_at or not (incident.is_open or sub.off_at):
-        return _headline_after_trouble(report, name, for_customer=for_customer)
+        return _headline_after_trouble(report, name, for_customer=for_customer, zone=zone)
     return f"{name} {_describe_trouble(report)}"
 
 
@@ -200,7 +200,9 @@ def _describe_trouble(report: IncidentReport) -> str:
     return "failed during a problem on our side" if report.incident.is_excused else "is failing"
 
 
-def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: bool) -> str:
+def _headline_after_trouble(
+    report: IncidentReport, name: str, *, for_customer: bool, zone: tzinfo
+) -> str:
     account = report.account
     if account.have_all_arrived and report.incident.recovered_at and not report.newer_id:
         return "This outage lost nothing" if account.apart_in_words() else "Nothing is missing"
@@ -216,7 +218,7 @@ def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: 
         complaints.append(f"has missed {report.count_in_words(account.later)} since")
     elif account.is_fan_out_behind:
         complaints.append("may lack events that are not queued yet")
-    given_up = account.given_up_in_words(for_customer=for_customer)
+    given_up = account.given_up_in_words(for_customer=for_customer, zone=zone)
     # Only stored events show a loss. One that is just on record may have been made up for since.
     is_loss_stored = replace(account, given_up=()).given_up_in_words(for_customer=for_customer)
     if is_loss_stored and not complaints:

@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange, to_absolute_time
+from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.deliveries.grouping import group_by
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import ErrorClass
@@ -25,9 +25,9 @@ from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
     DeliveryMetrics,
-    TimeWindow,
 )
-from fencepost.stats.histograms import bucket_of_duration
+from fencepost.stats.histograms import bucket_of_duration, first_bucket_from
+from fencepost.stats.periods import resolve_period
 from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.statistics import counted
@@ -75,15 +75,19 @@ def find_counted(ctx: OperationContext, scope: DeliveryFilter, now: datetime) ->
     return found._replace(is_whole=found.is_whole and sum_places(latest) >= total)
 
 
+def read_figure(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> int:
+    """Return what the statistics have for ``scope.counted``, from ``scope.min_ms`` up."""
+    figure = _figure_of(ctx, scope, now, first_bucket_from(scope.min_ms))
+    return counted.list_places(ctx.conn, figure, lambda _: ()).total
+
+
 def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Tail:
     """Return who has the retries, or the durations from ``scope.min_ms`` up, of ``scope.counted``.
 
     The search reads the rollups of the worst days, and of their worst minutes and hours. If those
     are not all, they only supply the candidates, which are then counted over the whole window.
     """
-    # A percentile's link rounds down the lower end of its bucket, into the bucket before.
-    first_bucket = bucket_of_duration(scope.min_ms) + 1 if scope.min_ms else 0
-    figure = _figure_of(ctx, scope, now, first_bucket)
+    figure = _figure_of(ctx, scope, now, first_bucket_from(scope.min_ms))
     places, in_all = counted.list_places(
         ctx.conn, figure, partial(take_worst, limit=MAX_DAYS_SEARCHED)
     )
@@ -126,10 +130,10 @@ def _figure_of(
 ) -> Figure:
     """Several subscriptions or tenants are searched as if there were no such filter."""
     name = str(scope.counted)
-    since = min(now, to_absolute_time(scope.since or datetime.fromtimestamp(0, UTC), now))
+    since = datetime.fromtimestamp(0, UTC) if scope.since is None else scope.since
     return Figure(
         name,
-        TimeWindow(since, min(now, to_absolute_time(scope.until or now, now))),
+        resolve_period(since, scope.until, now),
         sub=scope.sub[0] if len(scope.sub) == 1 else None,
         tenant=scope.tenant[0] if len(scope.tenant) == 1 else ctx.caller.tenant,
         first_bucket=first_bucket if name in DURATION_KINDS_IN_SEGMENT else 0,

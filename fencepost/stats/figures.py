@@ -150,6 +150,11 @@ class TimeWindow:
     since: datetime
     until: datetime
 
+    @property
+    def length(self) -> timedelta:
+        """The time that passed in it, whatever the clocks did."""
+        return self.until.astimezone(UTC) - self.since.astimezone(UTC)
+
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
@@ -329,7 +334,7 @@ class Stats:
     Attributes:
         as_of: the figures include everything committed by this time.
         states: current states of the deliveries created in the window.
-        figures: activity in the window, from the start of its first minute (hour, for old data).
+        figures: activity in the window.
     """
 
     window: TimeWindow

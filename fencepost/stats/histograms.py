@@ -40,6 +40,17 @@ def shortest_ms_of_bucket(bucket: int) -> float:
     return FIRST_BUCKET_MAX_MS * math.exp(LN_OF_BUCKET_GROWTH_FACTOR * (bucket - 1))
 
 
+def first_bucket_from(min_ms: int | None) -> int:
+    """Return the first bucket whose durations are all at least ``min_ms``."""
+    return bucket_of_duration(min_ms) + 1 if min_ms else 0
+
+
+def exact_min_ms(min_ms: int | None) -> float:
+    """Restore the start of a bucket, which a percentile's link rounds down to ``min_ms``."""
+    start = shortest_ms_of_bucket(first_bucket_from(min_ms))
+    return start if int(start) == min_ms else min_ms or 0
+
+
 def representative_ms_of_bucket(bucket: int) -> float:
     """Return the duration that represents a bucket, in milliseconds.
 

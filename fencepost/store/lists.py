@@ -22,6 +22,7 @@ from fencepost.deliveries.states import UNDER_LEASE, WAITING, Phase, State
 from fencepost.deliveries.timeline import KEPT_BACK_REASONS, SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
 from fencepost.models import ErrorClass
+from fencepost.stats.histograms import exact_min_ms
 from fencepost.store.health import account_conditions
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import read_database_time
@@ -230,13 +231,23 @@ def _counted_in_rollup_conditions(
         return
     if statistic in STATISTICS_OF_TROUBLE:
         yield sql.SQL(_SQL.is_not_first_attempt_success), {}
-    params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
+    params: dict[str, Any] = {"f_since": scope.since, "f_until": scope.until}
+    if statistic in DURATION_STATISTIC_NAMES:
+        params["f_min_ms"] = exact_min_ms(scope.min_ms)
     yield (
         sql.SQL(_SQL.is_counted_in_statistic).format(
             statistic_condition=counted_in_statistic_sql(statistic, scope.retry_causes)
         ),
         params,
     )
+
+
+def times_counted_sql(scope: DeliveryFilter) -> sql.Composable:
+    """Return how often ``scope.counted`` counted a delivery ``d`` that matches ``scope``."""
+    if scope.counted in {None, BACKLOG_STATISTIC_NAME, "total"}:
+        return sql.Literal(1)
+    condition = counted_in_statistic_sql(str(scope.counted), scope.retry_causes)
+    return sql.SQL(_SQL.times_counted_in_statistic).format(statistic_condition=condition)
 
 
 def counted_in_statistic_sql(

@@ -127,12 +127,16 @@ d.replay_id = %(f_replay)s
 -- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
 -- statistics/rollups.sql, that row's own time decides which period it belongs to.
 d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND NOT {is_own_type(d.event_type)}
-AND (SELECT true
-       FROM {trail_row_pairs}
-      WHERE {statistic_condition}
-        AND a.created_at >= coalesce(%(f_since)s::timestamptz, '-infinity')
-        AND a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
-      LIMIT 1) IS TRUE
+AND (SELECT true FROM {counted_trail_rows} LIMIT 1) IS TRUE
+
+-- name: times_counted_in_statistic
+CASE WHEN {is_not_first_attempt_success} THEN (SELECT count(*) FROM {counted_trail_rows}) ELSE 1 END
+
+-- name: counted_trail_rows
+{trail_row_pairs}
+ WHERE {statistic_condition}
+   AND a.created_at >= coalesce(%(f_since)s::timestamptz, '-infinity')
+   AND a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
 
 -- name: was_in_backlog
 -- Matches the deliveries that were unfinished at a time.

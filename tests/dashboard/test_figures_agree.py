@@ -18,6 +18,7 @@ from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
 from support.dashboard import Api, portal_client, rows_of, tiles
 from support.factories import stop_time
+from support.stats import slow_down_whole_counts
 from support.trails import ExpectedStats
 from support.transitions import make_failing, roll
 
@@ -192,6 +193,17 @@ def check_links(api, page, whole, each):
         assert all(longest[id_] >= exact * (1 - 2 * MAX_RELATIVE_ERROR) - 1 for id_ in slow), kind
 
 
+def check_lists_repeat_figures(viewer, page):
+    """Follow each count of stages and of retries, and the tail of each p95."""
+    counts = r'href="([^"]+counted=[^"]+)">\s*(?:All )?(\d+)(?: retr| replay| expired|</a>)'
+    for url, figure in dict(re.findall(counts, page)).items():
+        if "min_ms" not in url:
+            assert find(r"first\.\s+(\d+) ", viewer.get(html.unescape(url)).text) == figure, url
+    for url in re.findall(r'data-label="p95"><a href="([^"]+)"', page):
+        tail = viewer.get(html.unescape(url)).text
+        assert find(r"first\.\s+(\d+) ", tail) == find(r"</b>: \d+ of (\d+)", tail), url
+
+
 def shown(viewer, url):
     """Return the deliveries on all pages of a list."""
     ids = []
@@ -261,6 +273,8 @@ def test_every_page_and_interface_agrees_with_the_trail(
                     r'"Retry rate" class="num"><a [^>]*>([\d. \u202f%]+)', row
                 ) == retry_rate(whole.counts)
 
+    page = viewer.get("/overview?from=-6h").text
+    check_lists_repeat_figures(viewer, re.sub(r"(?s)<details.*?</details>", "", page))
     counts = history.expected_stats(TimeWindow(history.began, now + MINUTE), erp)[0].counts
     page = portal_client(app, records).get(f"/portal/subscriptions/{erp}").text
     expected = percent(counts["delivered"], counts["delivered"] + counts["failed"])
@@ -289,6 +303,7 @@ def test_statistics_find_the_deliveries_that_a_scan_does_not_reach(
     assert sum(map(bool, expected.values())) > 35
     for name in ("TRAIL_LOOKUP", "SCATTERED_ROWS", "SINGLE_TENANT"):
         monkeypatch.setattr(f"fencepost.store.history.deliveries.{name}_SCAN_LIMIT", 1)
+    slow_down_whole_counts(monkeypatch)
     for url, ids in expected.items():
         assert not ids or shown(viewer, url) == ids, url
 

@@ -16,6 +16,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import CappedCount, count_within_scan_limit, list_deliveries
 from fencepost.store.statistics.dead_groups import read_dead_letter_groups
 from support.factories import make_deliveries, make_subscription
+from support.stats import slow_down_whole_counts
 from support.transitions import WORKER, dead_letter, deliver, fail
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
@@ -113,6 +114,8 @@ def test_dead_letter_groups_report_how_many_rows_were_scanned(
     found = read_dead_letter_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (None, [2, 2])
     monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 7)
+    assert read_dead_letter_groups(db, scope) == found
+    slow_down_whole_counts(monkeypatch)
     found = read_dead_letter_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (7, [2])
     nothing = read_dead_letter_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))

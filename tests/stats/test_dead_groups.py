@@ -116,7 +116,8 @@ def test_a_group_that_is_empty_since_the_count_is_left_out(conn: Connection[Any]
 
 
 @pytest.mark.usefixtures("few")
-def test_large_dlq_without_cached_counts_groups_only_the_newest_rows(conn: Connection[Any]) -> None:
+def test_large_dlq_without_cached_counts_groups_only_the_newest_rows(conn, monkeypatch):
+    monkeypatch.setattr("fencepost.store.history.deliveries.MAX_ROWS_COUNTED", 1)
     make_some(conn)
     found = read_dead_letter_groups(conn, DeliveryFilter())
     assert (found.as_of, found.newest) == (None, 1)

@@ -4,9 +4,10 @@ import random
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from itertools import product
+from itertools import cycle, product
 from typing import Any
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import psycopg
 import pytest
@@ -49,6 +50,7 @@ from fencepost.store.statistics.figures import (
     read_rollup_checksum,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
+from support.stats import steps_of
 from support.transitions import acting_as, deliver, roll
 
 NOON = datetime(2026, 11, 30, 12, tzinfo=UTC)
@@ -203,12 +205,12 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
     assert days == [round_down_to_period(NOON, DAY) + n * DAY for n in range(70)]
     assert {minutes for minutes, _ in kept(db)} == {60, 1440, 10080, 40320}
     assert [read_metrics_by_subscription(db, window, subs) for window in asked] == told
+    zones = cycle((UTC, ZoneInfo("America/Los_Angeles"), ZoneInfo("Pacific/Auckland")))
     for window, step in product(asked, (HOUR, DAY, 2 * DAY, WEEK, 4 * WEEK)):
-        begins_at = round_down_to_period(window.since, step)
-        course = read_metrics_time_series(db, window, step, subs[0], begins_at=begins_at)
+        steps = steps_of(window, step, next(zones))
+        course = read_metrics_time_series(db, steps, subs[0])
         assert course.whole == read_counters_and_histograms(db, window, subs[0])
-        for at, figures in course.steps[:3]:
-            exact = TimeWindow(max(at, window.since), min(at + step, window.until))
+        for exact, (_, figures) in zip(steps.windows[:3], course.steps, strict=False):
             assert figures == read_counters_and_histograms(db, exact, subs[0])
 
 
@@ -260,7 +262,7 @@ def test_time_series_has_every_step_and_adds_up_to_its_window(db: Connection[Any
     add(db, sub, NOON + 4 * MINUTE, delivered=2, cells={in_flight(100): 2})
     add(db, sub, NOON + 14 * MINUTE, delivered=4, cells={in_flight(5): 4, 9: 4})
     window = TimeWindow(NOON + timedelta(seconds=5), NOON + timedelta(minutes=14, seconds=1))
-    found = read_metrics_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    found = read_metrics_time_series(db, steps_of(window, 5 * MINUTE), sub)
     assert [(at, one.delivered) for at, one in found.steps] == [
         (NOON, 3), (NOON + 5 * MINUTE, 0), (NOON + 10 * MINUTE, 4),
     ]  # fmt: skip
@@ -272,7 +274,7 @@ def test_time_series_has_every_step_and_adds_up_to_its_window(db: Connection[Any
     assert found.whole.delivered == 7
     assert found.whole.duration_histogram(DurationKind.IN_FLIGHT).total_count == 7
     assert fold(db, NOON + HOUR)
-    folded = read_metrics_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    folded = read_metrics_time_series(db, steps_of(window, 5 * MINUTE), sub)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
     assert folded.whole == found.whole == read_counters_and_histograms(db, window, sub)
 
@@ -283,7 +285,7 @@ def test_first_step_of_a_time_series_is_clipped_to_the_window(db: Connection[Any
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
     window = TimeWindow(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
     for of in (DURATION_KINDS_IN_SEGMENT[SegmentKind.IN_FLIGHT], ()):
-        found = read_metrics_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
+        found = read_metrics_time_series(db, steps_of(window, 5 * MINUTE), sub, of=of)
         assert [one.delivered for _, one in found.steps] == [11000, 11100000]
         assert found.whole == read_counters_and_histograms(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
@@ -291,7 +293,7 @@ def test_first_step_of_a_time_series_is_clipped_to_the_window(db: Connection[Any
     counters = read_counters_and_histograms(db, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS)
     assert counters == replace(found.whole, cells={})
     early = TimeWindow(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
-    alone = read_metrics_time_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
+    alone = read_metrics_time_series(db, steps_of(early, 5 * MINUTE), uuid4())
     assert (alone.whole, alone.steps) == (DeliveryMetrics(), [(NOON, DeliveryMetrics())])
 
 

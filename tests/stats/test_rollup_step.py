@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
-from fencepost.stats.figures import TimeWindow, round_down_to_period
+from fencepost.stats.figures import TimeWindow
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
@@ -25,6 +25,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.receiver import Receiver
+from support.stats import steps_of
 from support.transitions import deliver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -141,9 +142,7 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
     def read():
         steps = (timedelta(minutes=n) for n in (10, 30, 120))
         return [read_counters_and_histograms(db, window) for window in windows] + [
-            read_metrics_time_series(
-                db, window, length, begins_at=round_down_to_period(window.since, length)
-            )
+            read_metrics_time_series(db, steps_of(window, length))
             for length, window in product(steps, windows[:-1])
         ]
 

@@ -69,7 +69,7 @@ def test_window_counts_states_outcomes_and_rates(db: Connection[Any]) -> None:
     assert figures.first_try_rate == pytest.approx(2 / 4)
     assert figures.tries_per_delivery == pytest.approx(5 / 4)
     assert (figures.lease_expiries, figures.fenced) == (0, 0)
-    assert found.window.until - found.window.since == timedelta(hours=24)
+    assert timedelta(0) <= found.window.length - timedelta(hours=24) < timedelta(minutes=1)
     assert found.window.until - found.as_of < timedelta(minutes=1)
 
 
@@ -92,7 +92,7 @@ def test_deliveries_outside_the_window_are_not_counted(db: Connection[Any]) -> N
     assert recent.figures.retry_rate is recent.figures.first_try_rate is None
     before = read_time_window_stats(db, until=timedelta(hours=1))
     assert (before.received, before.figures.attempts) == (5, 5)
-    assert before.window.until - before.window.since == timedelta(hours=24)
+    assert before.window.length == timedelta(hours=24, minutes=1)
     assert (
         read_time_window_stats(db, since=read_database_time(db) - timedelta(hours=3)).received == 5
     )
@@ -115,12 +115,13 @@ def test_state_counts_match_the_deliveries_table_in_every_window(
     for _ in range(30):
         since, until = sorted(began + chance.random() * (now - began) for _ in range(2))
         for of in (None, *subs):
+            stats = read_time_window_stats(db, sub=of, since=since, until=until)
             counted = db.execute(
                 "SELECT current_state, count(*) FROM webhook_deliveries WHERE created_at >= %s"
                 " AND created_at < %s AND coalesce(subscription_id = %s, true) GROUP BY 1",
-                (since, until, of),
+                (stats.window.since, stats.window.until, of),
             ).fetchall()
-            found = read_time_window_stats(db, sub=of, since=since, until=until).states
+            found = stats.states
             assert {state: count for state, count in found.items() if count} == dict(counted)
 
 

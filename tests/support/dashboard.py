@@ -199,6 +199,6 @@ def matches(client: FlaskClient, url: str) -> str:
         page = client.get(url, follow_redirects=True)
         assert page.status_code == 200, url
         return str(page.text.count('data-testid="line"'))
-    found = re.search(r"([\d,]+) match", client.get(url).text)
+    found = re.search(r"([\d,]+)(?: match| deliver(?:y|ies)\.\s*</span>)", client.get(url).text)
     assert found is not None, url
     return found[1]

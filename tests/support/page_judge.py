@@ -55,6 +55,7 @@ class Opened(NamedTuple):
     count: int
     words: Counter
     is_whole: bool
+    figure: int | None = None  # the 152 of "152 retries in 38 deliveries"
 
 
 def open_list(page, url):
@@ -62,10 +63,16 @@ def open_list(page, url):
     if "/portal/" in url:  # its log has no count
         return Opened(text.count('data-testid="line"'), Counter(), "Older events" not in text)
     summary = text.partition('data-testid="list-count"')[2].partition("</span>")[0]
-    count = re.search(r"([\d,]+) match", summary)
+    count = re.search(r"([\d,]+) (?:match|deliver(?:y|ies)\.)", summary)
+    figure = re.search(r"([\d,]+) [a-z ]+ in [\d,]+ deliver", summary)
     words = re.findall(r'<td class="outcome two"> ?<span> ?([^<]+?) ?<', text)
     called = Counter(html.unescape(each).lower() for each in words)
-    return Opened(to_number(count[1]) if count else 0, called, "At least" not in summary)
+    return Opened(
+        to_number(count[1]) if count else 0,
+        called,
+        "stopped early" not in summary,
+        figure and to_number(figure[1]),
+    )
 
 
 def to_number(text):
@@ -93,7 +100,10 @@ def judge_counts(page, path):
             continue
         opened = open_list(page, url)
         where = f"{path}: “{label} {text}”"
-        if count and _COUNTS_SOMETHING_ELSE.search(f"{label} {text}".lower()):
+        if count and opened.figure:
+            if opened.figure != to_number(count[1]):
+                yield f"{where} opens a list of {opened.figure}"
+        elif count and _COUNTS_SOMETHING_ELSE.search(f"{label} {text}".lower()):
             if bool(opened.count) != bool(to_number(count[1])):
                 yield f"{where} opens {opened.count} rows"
         elif count and opened.count != to_number(count[1]) and opened.is_whole:

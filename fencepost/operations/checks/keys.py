@@ -8,7 +8,6 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
-from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
@@ -45,7 +44,7 @@ def check_encryption_keys(
     problems += check_stored_data(conn, keyring, endpoint_keyring, is_detached=is_detached)
     problems += check_workers_can_decrypt(conn, keyring, endpoint_keyring)
     for waiting in read_missing_encryption_keys(conn):
-        about = "about " if waiting.count > MAX_ROWS_COUNTED else ""
+        about = "about " if waiting.is_estimate else ""
         since = format_timestamp(waiting.since)
         message = f"{about}{waiting.count:,} deliveries wait for a key since {since}"
         problems.append(problem("keys", message, waiting.why))

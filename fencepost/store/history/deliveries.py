@@ -6,14 +6,16 @@ Replays and discards need a transaction, so that they commit together with their
 import base64
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
+from psycopg.errors import QueryCanceled
 from psycopg.rows import kwargs_row
 
 from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, FILTER_PARAMETERS, DeliveryFilter
@@ -23,6 +25,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import (
     MAX_ROWS_COUNTED,
+    MAX_ROWS_SAMPLED,
     MAX_STORED_RESPONSE_BYTES,
     AttemptResult,
     Delivery,
@@ -57,6 +60,8 @@ _PRINTABLE_ASCII_PATTERN = re.compile(r"[!-~]{1,255}")
 
 SearchHitKind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
+COUNT_TIME_LIMIT: Final = "1 s"
+MAX_IDS_FROM_COUNT: Final = 1_000
 DEFAULT_PAGE_SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
 SCATTERED_ROWS_SCAN_LIMIT: Final = 40_000
@@ -223,6 +228,54 @@ class CappedCount:
 
     count: int
     is_whole: bool
+    times: int = 0  # how often the filter's figure counted them, if that was counted
+    ids: Sequence[UUID] | None = None  # all of them, if they are few
+
+
+def count_in_time(conn: Connection[Any], scope: DeliveryFilter, cap: int) -> CappedCount:
+    """Count the matching deliveries up to ``cap``, or only the newest if that takes too long."""
+    scope = resolve_relative_times(conn, scope)
+    conditions, params = filter_to_sql(scope)
+    query = sql.SQL(_SQL.count_with_times).format(
+        conditions=conditions, times=lists.times_counted_sql(scope)
+    )
+    with giving_up_slow_count(conn):
+        limits = {"maximum": cap + 1, "few": MAX_IDS_FROM_COUNT}
+        ((count, times, ids),) = conn.execute(query, params | limits)
+        return CappedCount(count, is_whole=True, times=times, ids=ids)
+    newest = count_within_scan_limit(conn, scope, min(cap, MAX_ROWS_SAMPLED))
+    return replace(newest, is_whole=newest.is_whole and newest.count <= MAX_ROWS_SAMPLED)
+
+
+@contextmanager
+def giving_up_slow_count(conn: Connection[Any]) -> Iterator[None]:
+    """Leave a block of reads once a statement takes over ``COUNT_TIME_LIMIT``."""
+    with suppress(QueryCanceled), conn.transaction(force_rollback=True):
+        conn.execute(_SQL.limit_statement_time, {"limit": COUNT_TIME_LIMIT})
+        yield
+
+
+class GroupedRows(NamedTuple):
+    """Groups of at most ``newest`` matches, from a scan that ended at ``scan_limit`` if given."""
+
+    rows: list[dict[str, Any]]
+    newest: int
+    scan_limit: int | None
+
+
+def group_in_time(
+    conn: Connection[Any], statement: LiteralString, scope: DeliveryFilter, **params: int
+) -> GroupedRows:
+    """Run a statement with ``{conditions}`` and ``%(newest)s``, over fewer rows if it is slow."""
+
+    def read(conditions: sql.Composed, values: dict[str, Any], newest: int) -> list[dict[str, Any]]:
+        query = sql.SQL(statement).format(conditions=conditions)
+        return fetch_all(conn, as_dict, query, values | params | {"newest": newest}, binary=True)
+
+    with giving_up_slow_count(conn):
+        return GroupedRows(read(*filter_to_sql(scope), MAX_ROWS_COUNTED), MAX_ROWS_COUNTED, None)
+    conditions, values, scan_limit = filter_within_scan_limit(conn, scope)
+    return GroupedRows(read(conditions, values, MAX_ROWS_SAMPLED), MAX_ROWS_SAMPLED, scan_limit)
 
 
 def count_within_scan_limit(

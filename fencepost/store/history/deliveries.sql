@@ -101,6 +101,14 @@ SELECT d.current_state, count(*)
 -- name: count_deliveries_up_to_cap
 SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) c
 
+-- name: count_with_times
+SELECT count(*), coalesce(sum(c.times), 0)::bigint,
+       CASE WHEN count(*) < least(%(few)s, %(maximum)s) THEN coalesce(array_agg(c.id), '{{}}') END
+  FROM (SELECT d.id, {times} AS times FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) c
+
+-- name: limit_statement_time
+SELECT set_config('statement_timeout', %(limit)s, true)
+
 -- name: count_within_scan_limit
 SELECT count(*)
   FROM (SELECT FROM webhook_deliveries d WHERE {conditions} ORDER BY {order} LIMIT %(maximum)s) c

@@ -11,7 +11,7 @@ from psycopg.rows import args_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
-from fencepost.models import MAX_ROWS_COUNTED, ErrorClass, Lease, MissingEncryptionKeyBacklog
+from fencepost.models import MAX_ROWS_SAMPLED, ErrorClass, Lease, MissingEncryptionKeyBacklog
 from fencepost.store import queries
 from fencepost.store.configuration.subscriptions import with_automatic_stop
 from fencepost.store.pruning import delete_batch
@@ -248,7 +248,7 @@ def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingEncry
         conn,
         MissingEncryptionKeyBacklog,
         _SQL.read_missing_encryption_keys,
-        {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED},
+        {"maximum": MAX_ROWS_SAMPLED + 1, "few": _MAX_MISSING_KEYS_LISTED},
     )
 
 

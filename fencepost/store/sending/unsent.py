@@ -15,7 +15,7 @@ from fencepost.deliveries.unsent import (
     pick_first_and_last,
 )
 from fencepost.encryption.keyring import Keyring
-from fencepost.models import MAX_ROWS_COUNTED, BulkAction
+from fencepost.models import MAX_ROWS_SAMPLED, BulkAction
 from fencepost.store.history.events import read_refs_and_idempotency_keys
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_one
@@ -43,7 +43,7 @@ def count_outside(conn: Connection[Any], scope: UnsentScope) -> OutsideCount:
 
 def preview_discard(conn: Connection[Any], keyring: Keyring, scope: UnsentScope) -> UnsentPreview:
     """Read what a discard would take, up to a limit."""
-    params = scope.sql_params | {"limit": MAX_ROWS_COUNTED}
+    params = scope.sql_params | {"limit": MAX_ROWS_SAMPLED}
     rows = fetch_all(conn, SampledEvent, _SQL.list_events_to_discard, params)
     sample = pick_first_and_last(rows)
     labels = read_refs_and_idempotency_keys(conn, keyring, [each.id for each in sample])
@@ -54,5 +54,5 @@ def preview_discard(conn: Connection[Any], keyring: Keyring, scope: UnsentScope)
             for each in sample
             if each.id in labels
         ],
-        is_capped=len(rows) == MAX_ROWS_COUNTED,
+        is_capped=len(rows) == MAX_ROWS_SAMPLED,
     )

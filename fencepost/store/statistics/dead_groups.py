@@ -13,7 +13,7 @@ from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterT
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.store import lists
-from fencepost.store.history.deliveries import count_deliveries_up_to_cap, filter_within_scan_limit
+from fencepost.store.history.deliveries import count_deliveries_up_to_cap, group_in_time
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_value, read_database_time
 from fencepost.store.statistics.figures import read_rollup_ids_for_scope
@@ -78,8 +78,8 @@ def read_dead_letter_groups(
     """Return up to ``maximum`` groups of the matching dead letters, excluding discarded ones.
 
     A large set is read from a worker's cached counts if the filter uses only subscription, error
-    and status. Otherwise the newest dead letters are counted live, within the scan limit of a
-    list's first page. Up to ``tallies`` groups are also returned without a sample, for
+    and status. Otherwise they are counted live, and only the newest if that takes too
+    long. Up to ``tallies`` groups are also returned without a sample, for
     ``read_ranked_failure_causes``.
     """
     scope = replace(lists.resolve_relative_times(conn, scope), state=(State.DLQ,), discarded=False)
@@ -88,17 +88,15 @@ def read_dead_letter_groups(
     conditions, params = _dlq_cache_filter_to_sql(scope)
     if _can_use_cached_counts(scope):
         as_of = _read_dlq_counts_cached_at(conn, conditions, params)
-    truncated_at = None
+    limits = {"maximum": max(maximum + 1, tallies), "shown": maximum + 1}
     if as_of is None:
-        conditions, params, truncated_at = filter_within_scan_limit(conn, scope)
-    statement = _SQL.group_newest_dead_letters if as_of is None else _SQL.read_cached_dlq_groups
-    query = sql.SQL(statement).format(conditions=conditions)
-    params |= {
-        "maximum": max(maximum + 1, tallies),
-        "shown": maximum + 1,
-        "newest": DLQ_SIZE_CACHE_THRESHOLD,
-    }
-    rows = fetch_all(conn, as_dict, query, params, binary=True)
+        rows, newest, truncated_at = group_in_time(
+            conn, _SQL.group_newest_dead_letters, scope, **limits
+        )
+    else:
+        query = sql.SQL(_SQL.read_cached_dlq_groups).format(conditions=conditions)
+        rows = fetch_all(conn, as_dict, query, params | limits, binary=True)
+        newest, truncated_at = 0, None
     for row in rows:
         is_complete_count = row.pop("is_all")
     ids = [row["sample_id"] for row in rows[:maximum]]
@@ -111,7 +109,7 @@ def read_dead_letter_groups(
         for row in rows[:maximum]
         if row["sample_id"] in samples  # drop a group whose example delivery was just deleted
     ]
-    truncated_at = truncated_at if is_complete_count else DLQ_SIZE_CACHE_THRESHOLD
+    truncated_at = truncated_at if is_complete_count else newest
     columns = itemgetter(*(field.name for field in fields(DeadLetterTally)))
     failure_tallies = [DeadLetterTally(*columns(row)) for row in rows[:tallies]]
     return DeadGroups(
@@ -126,13 +124,13 @@ def read_dead_letter_groups(
 def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
     """Return the number of undiscarded dead letters, and when a worker counted them.
 
-    The time is None for a live count, which stops at ``DLQ_SIZE_CACHE_THRESHOLD + 1``.
+    The time is None for a live count, which stops at ``MAX_ROWS_COUNTED + 1``.
     """
     conditions, params = _dlq_cache_filter_to_sql(DeliveryFilter())
     as_of = _read_dlq_counts_cached_at(conn, conditions, params)
     if as_of is None:
         dead_letters = DeliveryFilter(state=(State.DLQ,), discarded=False)
-        return count_deliveries_up_to_cap(conn, dead_letters, DLQ_SIZE_CACHE_THRESHOLD), None
+        return count_deliveries_up_to_cap(conn, dead_letters), None
     return int(fetch_value(conn, _SQL.sum_cached_dlq_counts) or 0), as_of
 
 

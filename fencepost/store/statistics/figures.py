@@ -1,6 +1,6 @@
 """Reads statistics from the rollups.
 
-A window's start is rounded down to the minute, or to the hour if it is more than a day ago.
+A window is widened to whole rollups, so get one that is shown to anybody from ``resolve_period``.
 ``sub=None`` means all subscriptions. ``of`` selects the durations to read, and fewer are faster;
 the counters are always included, and so are the DLQ reasons unless ``of`` is
 ``NO_DURATIONS_OR_DLQ_REASONS``.
@@ -14,13 +14,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cache
+from itertools import pairwise
 from typing import Any, Final, LiteralString, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter, to_absolute_time
 from fencepost.deliveries.states import State
 from fencepost.stats import figures
 from fencepost.stats.figures import (
@@ -34,10 +35,11 @@ from fencepost.stats.figures import (
     TimeSeries,
     TimeWindow,
 )
+from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION, Steps, resolve_period
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value, read_database_time
-from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID, MINUTE_ROLLUP_RETENTION
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
 _SQL = load_named_statements("statistics/figures.sql")
 
@@ -143,34 +145,20 @@ def read_metrics_by_subscription(
 
 def read_metrics_time_series(
     conn: Connection[Any],
-    window: TimeWindow,
-    step: timedelta,
+    steps: Steps,
     sub: UUID | None = None,
     *,
-    begins_at: datetime,
     of: Collection[DurationKind] = ALL_DURATION_KINDS,
     tenant: str | None = None,
 ) -> TimeSeries:
-    """Return a time window's statistics in total and per time step, from one query.
-
-    ``step`` and ``begins_at`` are whole minutes, and the window starts within the first step. Data
-    older than a day is hourly: with shorter steps, each hour is reported in its first step.
-    """
-    lengths = [
-        length
-        for length in _ALL_ROLLUP_PERIOD_LENGTHS
-        if length == HOUR
-        or (not step % length and figures.round_down_to_period(begins_at, length) == begins_at)
-    ]
+    """Return a time window's statistics in total and per time step, from one query."""
+    starts = steps.edges[:-1]
     sources = read_rollup_ids_for_scope(conn, sub, tenant)
-    params = rollup_window_sql_params(conn, sources, window, lengths)
-    sums = _query_grouped_metrics(
-        conn, _SQL.time_group_key, params | {"step": step, "begins_at": begins_at}, of
-    )
-    total = DeliveryMetrics.sum_of(sums.values())
-    step_count = -((begins_at - window.until) // step)  # ceiling division
-    step_starts = (begins_at + n * step for n in range(step_count))
-    return TimeSeries(total, [(at, sums.get(at, DeliveryMetrics())) for at in step_starts])
+    params = rollup_window_sql_params(conn, sources, steps.window, cuts=starts[1:])
+    params["starts"] = encode_timestamp_array(starts)
+    sums = _query_grouped_metrics(conn, _SQL.time_group_key, params, of)
+    each_step = [(at, sums.get(n, DeliveryMetrics())) for n, at in enumerate(starts, 1)]
+    return TimeSeries(DeliveryMetrics.sum_of(sums.values()), each_step)
 
 
 def read_series_by_subscription(
@@ -215,8 +203,9 @@ def rollup_window_sql_params(
     sources: _CountedSinceByRollupId,
     window: TimeWindow,
     lengths: Sequence[timedelta] = _ALL_ROLLUP_PERIOD_LENGTHS,
+    cuts: Sequence[datetime] = (),
 ) -> dict[str, Any]:
-    """Return parameters that select the rollups of a window."""
+    """Return parameters that select the rollups of a window. No sum reaches across ``cuts``."""
     first, last = window.since, window.until
     since, until = figures.round_down_to_period(first, HOUR), figures.round_up_to_period(last, HOUR)
     summed_upto = since
@@ -229,14 +218,16 @@ def rollup_window_sql_params(
         until = max(until, coverage.kept_from or until)
     ranges = [RollupPeriodRange(MINUTE, figures.round_down_to_period(first, MINUTE), last)]
     has_half_hour_sums = HALF_HOUR in lengths and list(sources) == [ALL_SUBSCRIPTIONS_ID]
-    if has_half_hour_sums and last - first > 2 * HOUR:
+    is_cut_evenly = all(figures.round_down_to_period(at, HALF_HOUR) == at for at in cuts)
+    if has_half_hour_sums and is_cut_evenly and last - first > 2 * HOUR:
         ranges = _substitute_half_hour_sums(conn, ranges[0])
     whole_hours = [length for length in lengths if length >= HOUR]
     sums_end = min(max(since, summed_upto), until)
-    ranges += [
-        *figures.split_into_rollup_periods(since, sums_end, whole_hours),
-        RollupPeriodRange(HOUR, sums_end, until),
-    ]
+    inner_cuts = (figures.round_up_to_period(at, HOUR) for at in cuts if since < at < sums_end)
+    for part in pairwise([since, *inner_cuts, sums_end]):
+        for run in figures.split_into_rollup_periods(*part, whole_hours):
+            _append_or_extend(ranges, run)
+    _append_or_extend(ranges, RollupPeriodRange(HOUR, sums_end, until))
     return {
         "subs": encode_uuid_array(sources),
         "counted_from": encode_timestamp_array(sources.values()),
@@ -244,6 +235,14 @@ def rollup_window_sql_params(
         "since": [run.since for run in ranges],
         "until": [run.until for run in ranges],
     }
+
+
+def _append_or_extend(ranges: list[RollupPeriodRange], run: RollupPeriodRange) -> None:
+    """Each range costs an index lookup for each subscription."""
+    if (ranges[-1].length, ranges[-1].until) == (run.length, run.since):
+        ranges[-1] = ranges[-1]._replace(until=run.until)
+    else:
+        ranges.append(run)
 
 
 def _substitute_half_hour_sums(
@@ -309,16 +308,23 @@ def _query_grouped_metrics(
     }
 
 
+def start_of_stats(
+    since: datetime | timedelta | None, until: datetime | timedelta | None, now: datetime
+) -> datetime | timedelta:
+    """Return ``since``, which by default is ``DEFAULT_STATS_WINDOW`` before the end."""
+    if since is not None:
+        return since
+    return min(now, to_absolute_time(until or now, now)) - DEFAULT_STATS_WINDOW
+
+
 def resolve_time_window(
     conn: Connection[Any],
     since: datetime | timedelta | None = None,
     until: datetime | timedelta | None = None,
 ) -> TimeWindow:
-    """Resolve absolute or relative bounds. The default length is ``DEFAULT_STATS_WINDOW``."""
+    """Return the period that statistics have for these bounds, by the database's clock."""
     now = read_database_time(conn)
-    bounds = DeliveryFilter(since=since, until=until).with_absolute_times(now)
-    end = cast("datetime", bounds.until or now)
-    return TimeWindow(cast("datetime", bounds.since or end - DEFAULT_STATS_WINDOW), end)
+    return resolve_period(start_of_stats(since, until, now), until, now)
 
 
 def read_stats(

@@ -52,7 +52,7 @@ r.subscription_id
 r.subscription_id || ' ' || greatest(0, floor(extract(epoch FROM r.starts_at - %(begins_at)s) / %(seconds)s))
 
 -- name: time_group_key
-greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s)
+greatest(1, width_bucket(r.starts_at, %(starts)s::timestamptz[]))
 
 -- name: all_histograms_subquery
 SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count

@@ -45,6 +45,7 @@ from fencepost.stats.histograms import (
     LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
 )
+from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column, fetch_one, fetch_value
 
@@ -52,13 +53,6 @@ _SQL = load_named_statements("statistics/rollups.sql")
 
 ALL_SUBSCRIPTIONS_ID: Final = UUID(int=0)
 """The subscription id under which the totals of all subscriptions are stored."""
-
-MINUTE_ROLLUP_RETENTION: Final = timedelta(hours=25)
-"""How long per-minute rollups are kept before they are compacted into hourly ones.
-
-A busy subscription needs about 0.8 kB per minute. That makes 1.2 MB for the minutes, 1.5 MB for 30
-days of hours, and a sixth of that for days and weeks.
-"""
 
 EVENT_TYPE_SCAN_BATCH_SIZE = 100_000
 COMPACTION_BATCH_SIZE: Final = 2_000

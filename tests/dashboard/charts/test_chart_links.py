@@ -8,8 +8,17 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DAY, HOUR, MINUTE, WEEK, DurationKind
+from fencepost.stats.figures import (
+    BUCKETS_PER_DURATION_KIND,
+    DAY,
+    HOUR,
+    MINUTE,
+    WEEK,
+    DurationKind,
+    TimeWindow,
+)
 from fencepost.stats.histograms import bucket_of_duration
+from fencepost.stats.periods import Steps
 from fencepost.store.statistics import rollups
 from support.dashboard import matches, rows_of
 from support.factories import stop_time
@@ -158,12 +167,14 @@ def test_any_window_can_be_compared(viewer, records, sub, now, vs):
 
 def test_ticks_and_titles_use_local_time_across_a_dst_change():
     berlin, begins = ZoneInfo("Europe/Berlin"), datetime(2026, 3, 28, 22, 30, tzinfo=UTC)
-    ticks = lines_and_bars.time_axis_ticks([begins + n * HOUR for n in range(5)], HOUR, berlin)
+    edges = tuple(begins + n * HOUR for n in range(6))
+    steps = Steps(TimeWindow(begins, edges[-1]), HOUR, edges, berlin)
+    ticks = lines_and_bars.time_axis_ticks(steps)
     assert [(tick.at, tick.label) for tick in ticks] == [
         (10, "00:00"), (30, "01:00"), (50, "03:00"), (70, "04:00"), (90, "05:00"),
     ]  # fmt: skip
     assert (
-        lines_and_bars.format_step_time_range(begins + 2 * HOUR, HOUR, berlin)
+        lines_and_bars.format_step_time_range(steps.windows[2], steps)
         == "29 Mar 01:30\N{EN DASH}03:30"
     )
 

@@ -1,7 +1,9 @@
 """Layout of bar and line charts: positions, scales, ticks and titles."""
 
 import re
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 from hypothesis import given
@@ -9,6 +11,8 @@ from hypothesis import strategies as st
 
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.lines_and_bars import BarChart, LineChart
+from fencepost.stats.figures import TimeWindow
+from fencepost.stats.periods import Steps
 
 AT = datetime(2026, 11, 30, 16, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -16,20 +20,23 @@ KEYS = {"good": "delivered", "bad": "failed"}
 MARKS = {1.0: "1 ms", 10.0: "10 ms", 100.0: "100 ms", 1000.0: "1 s"}
 
 
+def steps_of(count: int, step: timedelta = MINUTE) -> Steps:
+    edges = tuple(AT + n * step for n in range(count + 1))
+    return Steps(TimeWindow(AT, edges[-1]), step, edges)
+
+
 def stack(*pairs: tuple[int, int], step: timedelta = MINUTE) -> BarChart:
-    slots = [(AT + n * step, {"good": a, "bad": b}) for n, (a, b) in enumerate(pairs)]
-    return lines_and_bars.lay_out_bar_chart(
-        slots, keys=KEYS, step=step, until=AT + len(pairs) * step
-    )
+    slots = [{"good": a, "bad": b} for a, b in pairs]
+    steps = steps_of(len(pairs), step)
+    return lines_and_bars.lay_out_bar_chart(slots, keys=KEYS, steps=steps, has_ended=True)
 
 
 def trace(*values: float | None) -> LineChart:
-    slots = [(AT + n * MINUTE, {"p50": value}, 3) for n, value in enumerate(values)]
     known = [value for value in values if value is not None]
     return lines_and_bars.lay_out_line_chart(
-        slots,
+        [({"p50": value}, 3) for value in values],
         keys={"p50": "p50"},
-        step=MINUTE,
+        steps=steps_of(len(values)),
         scale=lines_and_bars.log_scale(known, named=MARKS),
         write=lambda ms: f"{ms:g} ms",
     )
@@ -56,9 +63,11 @@ def test_bars_above_and_below_the_axis_share_one_scale(pairs: list[tuple[int, in
 
 
 def test_bar_of_an_unfinished_step_is_marked_as_growing() -> None:
-    slots = [(AT, {"good": 1, "bad": 0}), (AT + MINUTE, {"good": 1, "bad": 0})]
-    until = AT + timedelta(seconds=90)
-    first, last = lines_and_bars.lay_out_bar_chart(slots, keys=KEYS, step=MINUTE, until=until).bars
+    slots = [{"good": 1, "bad": 0}] * 2
+    steps = replace(steps_of(2), window=TimeWindow(AT, AT + timedelta(seconds=90)))
+    lay_out = partial(lines_and_bars.lay_out_bar_chart, slots, keys=KEYS, steps=steps)
+    assert not lay_out(has_ended=True).bars[-1].is_growing
+    first, last = lay_out(has_ended=False).bars
     assert (first.is_growing, last.is_growing) == (False, True)
     assert last.title == "16:01Z: 1 delivered, 0 failed so far"
 
@@ -69,7 +78,8 @@ def test_title_of_a_long_bar_gives_its_time_range() -> None:
         .bars[0]
         .title.startswith("30 Nov 16:00\N{EN DASH}16:30Z: ")
     )
-    assert stack((1, 0), step=timedelta(days=2)).bars[0].title.startswith("2026-11-30 16:00Z, 2 d:")
+    (bar,) = stack((1, 0), step=timedelta(days=2)).bars
+    assert bar.title.startswith("2026-11-30 16:00 to 2026-12-02 16:00Z:")
 
 
 def test_charts_without_data_have_no_bars_or_lines() -> None:

@@ -40,7 +40,7 @@ def test_backlog_gauge_is_estimated_above_the_exact_count_limit(viewer, records,
 
 
 def test_counts_of_missing_key_and_refused_rows_are_not_capped(records, monkeypatch):
-    monkeypatch.setattr(settlements, "MAX_ROWS_COUNTED", 9)
+    monkeypatch.setattr(settlements, "MAX_ROWS_SAMPLED", 9)
     ids = make_deliveries(records.conn, make_subscription(records.conn), 50)
     settlements.record_missing_encryption_keys(records.conn, dict.fromkeys(ids, "no key"))
     assert [each.count for each in settlements.read_missing_encryption_keys(records.conn)] == [50]

@@ -9,10 +9,11 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.ui import lists
+from fencepost.dashboard.ui import counts
 from fencepost.store.history import deliveries
 from support.factories import pass_time
 from support.records import Records
+from support.stats import slow_down_whole_counts
 from support.transitions import roll
 
 pytestmark = pytest.mark.slow
@@ -107,7 +108,7 @@ def test_large_match_count_is_estimated_from_rollups(
     records.deliveries(other, 4)
     assert "12 match." in viewer.get("/deliveries").text
     roll(records.conn)
-    monkeypatch.setattr(lists, "MAX_ROWS_COUNTED", 5)
+    monkeypatch.setattr(counts, "MAX_ROWS_COUNTED", 5)
     assert "About 12 match." in viewer.get("/deliveries?from=-1d").text
     assert "About 8 match." in viewer.get(f"/deliveries?from=-1h&sub={one}").text
     assert "About 12 match." in viewer.get(f"/deliveries?from=-1h&sub={one}&sub={other}").text
@@ -124,6 +125,11 @@ def test_list_at_its_scan_limit_offers_to_search_further_back(
     pass_time(records.conn, 1)
     records.deliveries(sub.id, 8)
     monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 6)
+    counted = viewer.get("/deliveries?type=rare.*").text
+    assert shown(counted) == sorted(old, reverse=True)
+    assert "2 match." in counted
+    assert "No deliveries match." in viewer.get("/deliveries?type=nothing").text
+    slow_down_whole_counts(monkeypatch)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
     assert "Searched back to" in first
@@ -143,6 +149,7 @@ def test_dlq_groups_at_their_scan_limit_link_to_the_ungrouped_list(
     records.dead(records.subscription().id, 9)
     assert "No dead letters match." in viewer.get("/dlq?type=nothing").text
     monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 6)
+    slow_down_whole_counts(monkeypatch)
     groups = viewer.get("/dlq?type=nothing").text
     assert "None found yet." in groups
     assert "Searched the latest 6." in groups

@@ -11,7 +11,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import export
-from fencepost.store.statistics import dead_groups, dead_types
+from fencepost.store.statistics import dead_groups
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import pass_time
@@ -122,6 +122,8 @@ def test_large_dlq_shows_cached_counts_with_their_time(
 ) -> None:
     monkeypatch.setattr(dead_groups, "DLQ_SIZE_CACHE_THRESHOLD", 1)
     records.dead(records.subscription("shop").id, 120)
+    assert "<b>120</b>" in operator.get("/dlq").text
+    monkeypatch.setattr("fencepost.store.history.deliveries.MAX_ROWS_COUNTED", 1)
     assert "Only the latest 1 are counted." in operator.get("/dlq").text
     with records.conn.transaction():
         dead_groups.recount_dead_letters(records.conn)
@@ -327,6 +329,6 @@ def test_event_type_groups_keep_their_order_and_mark_capped_counts(viewer, recor
     records.dead(shop, 3)
     rows = rows_of(viewer.get(html.unescape(url)).text)
     assert [row.split()[0] for row in rows] == ["refund.created", "invoice.paid"]
-    monkeypatch.setattr(dead_types, "MAX_ROWS_COUNTED", 2)
+    monkeypatch.setattr("fencepost.store.history.deliveries.MAX_ROWS_COUNTED", 2)
     (row,) = rows_of(viewer.get("/dlq?group=type").text)
     assert row.endswith(" 2+")

@@ -8,6 +8,7 @@ import pytest
 
 from fencepost.store.statistics import rollups
 from support.factories import stop_time
+from support.stats import slow_down_whole_counts
 from support.transitions import roll
 
 pytestmark = pytest.mark.slow
@@ -65,6 +66,7 @@ def shop(records, monkeypatch):
     """A scan reaches ten rows, and a search of the statistics 250."""
     monkeypatch.setattr("fencepost.store.history.deliveries.TRAIL_LOOKUP_SCAN_LIMIT", 10)
     monkeypatch.setattr("fencepost.store.statistics.counted.MAX_STEPS", 10)
+    slow_down_whole_counts(monkeypatch)
     return Shop(records)
 
 
