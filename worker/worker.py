@@ -46,7 +46,7 @@ from fencepost.worker.loop import (
 )
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
-from fencepost.worker.sending.claim import ClaimStep, ReplayThrottle
+from fencepost.worker.sending.claim import ClaimStep
 from fencepost.worker.sending.expressions import ExpressionQueue
 from fencepost.worker.sending.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
 from fencepost.worker.sending.heartbeat import (
@@ -149,14 +149,12 @@ class Worker:
             on_environments=self._jobs.pause_if_wrong_environment,
             clock=monotonic_seconds,
         )
-        throttle = ReplayThrottle(monotonic_seconds)
         self._claim_step = ClaimStep(
             self._send_db,
             worker_id=self.worker_id,
             lease=self._lease,
             in_flight=self.in_flight,
             starter=self._make_starter(keyring, endpoint_keyring, stalls),
-            throttle=throttle,
             may_claim=self._may_claim,
             environment=settings.environment,
             clock=monotonic_seconds,

@@ -70,16 +70,6 @@ MAX_BACKLOGS_PER_LIVE_SEARCH = 100
 MIN_OUTAGE_FOR_BACKLOG_SECONDS = 10.0
 """A worker that could not claim for this long treats what has piled up as a backlog."""
 
-THROTTLED_REPLAYS_PER_CLAIM: Final = 50
-THROTTLED_REPLAY_INTERVAL_SECONDS: Final = 1.0
-"""While replays are throttled, only one small claim in each interval may take replayed deliveries.
-
-That sample shows whether receivers have recovered, and hardly delays live deliveries.
-"""
-
-REPLAY_THROTTLE_TTL_SECONDS: Final = 5.0
-"""How long a replay batch keeps the throttle on. Other background work may delay the next batch."""
-
 _NO_CAPACITY: Final = FreeWorkerCapacity(slots=0, share=0)
 
 
@@ -169,7 +159,6 @@ class ClaimStep:
         lease: timedelta,
         in_flight: LeaseRegistry,
         starter: DeliveryStarter,
-        throttle: ReplayThrottle,
         may_claim: Callable[[], bool],
         clock: Callable[[], float],
         rng: random.Random,
@@ -181,7 +170,6 @@ class ClaimStep:
         self._lease = lease
         self._in_flight = in_flight
         self._starter = starter
-        self._throttle = throttle
         self._may_claim = may_claim
         self._clock = clock
         self._rng = rng
@@ -343,11 +331,8 @@ class ClaimStep:
         self, conn: Connection[Any], backlog_ends: Mapping[UUID, FirstLiveDeliveryPosition]
     ) -> tuple[Sequence[ClaimedDelivery], float]:
         """Run one claim. Return the leased deliveries and the seconds until the next claim."""
-        limit = self._throttle.next_claim_limit()
         self._in_flight.note_subscriptions_at_limit(is_new_pass=self._is_new_pass)
-        capacity = self._available_capacity(
-            limit or MAX_DELIVERIES_PER_CLAIM, takes_replays=limit != 0
-        )
+        capacity = self._available_capacity(MAX_DELIVERIES_PER_CLAIM)
         if capacity.slots == 0:
             self._backlogs.record_worker_can_claim()
             return (), NO_FREE_SLOT_WAIT_SECONDS
@@ -434,12 +419,11 @@ class ClaimStep:
         return self._seconds_to_next_claim(claims, default_wait)
 
     def _available_capacity(
-        self, max_slots: int, *, takes_replays: bool = True, only_answering: bool = False
+        self, max_slots: int, *, only_answering: bool = False
     ) -> FreeWorkerCapacity:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
         capacity = self._in_flight.available_capacity(
             max_slots,
-            takes_replays=takes_replays,
             is_rationed=self._shortlist.is_rationing,
             only_answering=only_answering,
         )
@@ -473,40 +457,3 @@ class ClaimStep:
             not (self._step_lock.locked() or self._fan_out_lock.locked())
             and self._starter.has_no_waiting_deliveries
         )
-
-
-class ReplayThrottle:
-    """Limits the sending of replayed deliveries while a bulk replay is requeued at full speed.
-
-    Requeueing and sending compete for the CPU, and live deliveries would wait for both. So a replay
-    without a rate is requeued first, with only a sample sent in the meantime.
-    """
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._throttled_until = float("-inf")
-        self._next_sample_at = float("-inf")
-
-    def start_throttling(self) -> None:
-        """Throttle replays, because another full-speed batch is about to follow."""
-        self._throttled_until = self._clock() + REPLAY_THROTTLE_TTL_SECONDS
-
-    def stop_throttling(self) -> None:
-        """Stop throttling."""
-        self._throttled_until = float("-inf")
-
-    @property
-    def may_claim_replays(self) -> bool:
-        """Whether the next claim may take replays."""
-        now = self._clock()
-        return now >= self._throttled_until or now >= self._next_sample_at
-
-    def next_claim_limit(self) -> int | None:
-        """Return the size limit of the next claim: None for no limit, 0 for no replays."""
-        now = self._clock()
-        if now >= self._throttled_until:
-            return None
-        if now < self._next_sample_at:
-            return 0
-        self._next_sample_at = now + THROTTLED_REPLAY_INTERVAL_SECONDS
-        return THROTTLED_REPLAYS_PER_CLAIM

@@ -132,7 +132,6 @@ class LeaseRegistry:
         self,
         max_slots: int,
         *,
-        takes_replays: bool = True,
         is_rationed: bool = False,
         only_answering: bool = False,
     ) -> FreeWorkerCapacity:
@@ -175,7 +174,6 @@ class LeaseRegistry:
                 open_requests=open_requests,
                 waited=dict(self._wait_reasons),
                 slots_full_at=self._slots_full_at,
-                takes_replays=takes_replays,
                 may_take_suspect=all(until <= now for until in self._suspects.values()),
                 free=free,
                 tenant_room=self._tenant_claim_limit(open_requests=0),

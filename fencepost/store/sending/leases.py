@@ -153,7 +153,6 @@ class FreeWorkerCapacity:
     open_requests: Mapping[UUID, int] = field(default_factory=dict)
     waited: Mapping[SubscriptionOrTenantId, tuple[str, datetime]] = field(default_factory=dict)
     slots_full_at: datetime | None = None
-    takes_replays: bool = True
     may_take_suspect: bool = True
     free: int | None = None
     tenant_room: int | None = None
@@ -324,7 +323,6 @@ def _capacity_parameters(capacity: FreeWorkerCapacity) -> dict[str, object]:
         "common_room": capacity.common_room,
         "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
         "depth": _MAX_SUBS_PER_TENANT_TURN // 2 if is_short else _MAX_SUBS_PER_TENANT_TURN,
-        "takes_replays": capacity.takes_replays,
         "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if capacity.may_take_suspect else 0,
         "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
         "slots_full_at": capacity.slots_full_at,

@@ -288,7 +288,7 @@ open AS MATERIALIZED (
                 WHEN v.is_paused THEN 0
                 ELSE least(greatest(0, coalesce(h.share, %(share)s) - coalesce(h.leased, 0)), %(slots)s) END AS room,
            coalesce(live.due_at <= v.due_by, false) AS has_live,
-           coalesce(replays.due_at <= v.due_by, false) AND %(takes_replays)s AS has_replays, head.id AS head_id,
+           coalesce(replays.due_at <= v.due_by, false) AS has_replays, head.id AS head_id,
            top.lane AS top_lane, live.due_at AS live_due_at, replays.due_at AS replays_due_at,
            head.due_at AS head_due_at, head.awaited_replay IS NOT NULL AS is_behind_replay
       FROM visitable v

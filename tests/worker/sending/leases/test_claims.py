@@ -197,14 +197,6 @@ def test_one_slot_goes_to_a_replay_in_one_of_five_turns(db: Connection[Any]) -> 
     assert sum(some[0].lease.delivery_id in lane for some in taken) == 1
 
 
-def test_claim_with_replays_disabled_leases_only_live_deliveries(db: Connection[Any]) -> None:
-    sub = make_subscription(db)
-    live = set(make_deliveries(db, sub, 3))
-    make_deliveries(db, sub, 20, lane=1)
-    found = claim(db, slots=10, share=10, takes_replays=False)
-    assert {one.lease.delivery_id for one in found} == live
-
-
 def test_replays_get_all_slots_when_no_live_delivery_waits(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     make_deliveries(db, sub, 20, lane=1)

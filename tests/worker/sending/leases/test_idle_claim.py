@@ -18,7 +18,6 @@ from fencepost.worker.sending.claim import (
     BACKOFF_PER_EMPTY_CLAIM_SECONDS,
     MIN_CLAIM_INTERVAL_SECONDS,
     ClaimStep,
-    ReplayThrottle,
 )
 from fencepost.worker.sending.expressions import ExpressionQueue
 from fencepost.worker.sending.in_flight import LeaseRegistry
@@ -93,7 +92,6 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
         lease=timedelta(seconds=30),
         in_flight=in_flight,
         starter=starter,
-        throttle=ReplayThrottle(lambda: 0.0),
         may_claim=lambda: True,
         clock=lambda: 0.0,
         rng=random.Random(1),

@@ -108,7 +108,6 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "suspects": 64,
             "suspect_from": 2,
             "slots_full_at": None,
-            "takes_replays": True,
             "known_subscriptions": subs,
             "known_leased": [],
             "known_shares": [],
