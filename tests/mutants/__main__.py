@@ -53,6 +53,9 @@ EQUIVALENT: Final[dict[str, str]] = {
     " old.current_state) OR (new.replay_id IS DISTINCT FROM old.replay_id))": (
         "the trigger function ignores unchanged rows; the condition only saves calls"
     ),
+    "webhook_replays, webhook_replays_follow: without (new.state <> 'DONE'::text)": (
+        "a replay that is done has nothing to withdraw; the condition only saves a turn"
+    ),
     "webhook_subscriptions, webhook_subscriptions_redirect: without (old.tenant_since IS NOT"
     " NULL)": "without tenant_since no delivery lacks a tenant; the condition only saves calls",
 }

@@ -11,6 +11,7 @@ _CASES: Final = "tests/worker/sending/test_known_failures.py"
 _CRASHES: Final = "tests/system/chaos/test_crashes.py"
 _CRASH_COSTS: Final = "tests/worker/sending/leases/test_crash_costs.py"
 _INCIDENT_RULES: Final = "tests/health/test_incident_rules.py"
+_REPLAYS: Final = "tests/system/simulation/test_replays.py"
 _REQUEUE: Final = "tests/deliveries/bulk/test_requeue.py"
 _TEST_EVENTS: Final = "tests/worker/sending/test_test_events.py"
 _WORKER: Final = "tests/worker/test_worker.py"
@@ -223,6 +224,41 @@ FAULTS: Final = [
         "pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))",
         "true",
         (_REQUEUE,),
+    ),
+    Fault(
+        "a stopped replay leaves in the queue what it has handed over",
+        "fencepost/store/sending/replay_turns.py",
+        "if replay.sending and (replay.paused_parts or not is_running):",
+        "if False:",
+        (_REPLAYS,),
+    ),
+    Fault(
+        "a replay does not pause for an endpoint that still fails",
+        "fencepost/deliveries/replay_pacing.py",
+        "failures > AUTO_PAUSE_MAX_FAILURES and has_unsent",
+        "False",
+        (_REPLAYS,),
+    ),
+    Fault(
+        "a newer event overtakes a replay",
+        "fencepost/store/sending/leases.sql",
+        "k.leased_in_order > 0 OR o.is_behind_replay",
+        "k.leased_in_order > 0",
+        (_REPLAYS,),
+    ),
+    Fault(
+        "a stopped replay keeps newer events back",
+        "fencepost/store/conditions.sql",
+        "r.state = 'RUNNING' AND p.paused_reason IS NULL",
+        "p.paused_reason IS NULL",
+        (_REPLAYS,),
+    ),
+    Fault(
+        "a stopping worker keeps the leases of a lost claim",
+        "worker/worker.py",
+        "release_unused_leases(conn, worker_id=self.worker_id)",
+        "pass",
+        (MODEL,),
     ),
     Fault(
         "the jitter may be more than the delay",

@@ -21,6 +21,7 @@ _RELAY: Final = (
 _BULK: Final = (
     "tests/deliveries/bulk/test_requeue.py",
     "tests/deliveries/bulk/test_replay_step.py",
+    "tests/deliveries/bulk/test_replay_pacing.py",
     "tests/deliveries/bulk/test_discards.py",
 )
 _TESTS_BY_SQL_FILE: Final = {
@@ -177,6 +178,7 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_subscriptions_flow": ("tests/worker/sending/leases/test_limits_and_order.py",),
     "webhook_outbox_doorbell": ("tests/worker/sending/fanout/test_notifications.py",),
     "webhook_deliveries_replayed": ("tests/deliveries/bulk/test_replay_outcomes.py",),
+    "webhook_replays_follow": ("tests/deliveries/bulk/test_replay_pacing.py",),
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),
     "webhook_durable": ("tests/publishing/test_durability.py",),
     "webhook_subscriptions_types": ("tests/worker/sending/fanout/test_former_types.py",),

@@ -11,6 +11,8 @@ from support.ledger import UntrueError
 from support.people import TENANT_OF_SLOT, WEIGHTS, People
 
 STEPS = 30
+LONG_REPLAYS = 0.25
+"""The share of histories that have one. It is the costliest action."""
 _SLOTS = range(len(TENANT_OF_SLOT))
 
 
@@ -54,12 +56,21 @@ def draw_history(seed):
     weights = {
         name: weight if weight >= 7 else weight * rng.choice([0, 1, 3])
         for name, weight in WEIGHTS.items()
+        if weight
     }
     actions = rng.choices(list(weights), list(weights.values()), k=STEPS)
-    return [Step("add", slot, rng.randrange(2**32)) for slot in slots] + [
+    added = [Step("add", slot, rng.randrange(2**32)) for slot in slots]
+    steps = [
         Step(name, rng.choice([slots[0]] * 4 + slots), rng.randrange(2**32), rng.random() < 0.1)
         for name in actions
     ]
+    steering = ["stop_replay", "resume_replay", "stop_replay", "resume_replay"]
+    if rng.random() < LONG_REPLAYS:
+        steering[0] = "replay_and_stop"
+    places = sorted(rng.sample(range(STEPS), len(steering)))
+    for place, name in reversed([*zip(places, steering, strict=True)]):
+        steps.insert(place + 1, Step(name, slots[0], rng.randrange(2**32)))
+    return added + steps
 
 
 def play(history, new_world):
@@ -112,6 +123,7 @@ def _judge(world, endpoints, rng, *, is_last=False):
             judge.check_pages(endpoint)
     if is_last:
         judge.check_overview()
+        world.replays.check_that_they_end()
 
 
 def shrink(outcome, history, new_world):

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
-from itertools import pairwise
+from itertools import count, pairwise
 from typing import NamedTuple
 
 RETENTION = timedelta(days=7)
@@ -48,6 +48,7 @@ class Event:
     is_test: bool = False
     is_erased: bool = False
     is_discarded: bool = False  # a discard of unsent events covers it
+    number: int = field(default_factory=count().__next__)  # in the order of publishing
 
     def matches(self, types):
         return not self.is_addressed and fnmatchcase(self.type, types)
@@ -99,6 +100,7 @@ class Owed:
     given_up: GivenUp | None = None
     was_sent: bool = False
     was_replayed: bool = False
+    was_backfilled: bool = False
     is_due: bool = True
     follows_by: datetime | None = None
     is_closed: bool | None = False
@@ -486,22 +488,21 @@ class Ledger:
 
     def backfill(self, endpoint, event):
         owed = self.owe(endpoint, event)
-        owed.was_replayed = owed.skips_probes = True
+        owed.was_replayed = owed.was_backfilled = owed.skips_probes = True
 
-    def send_again(self, endpoint, entries):
-        for owed in entries:
-            if owed.state == "passed_by":
-                self.backfill(endpoint, owed.event)
-                continue
-            if owed.state == "discarded":
-                owed.given_up.taken_back_at = self.now
-            if owed.state != "waiting":
-                owed.attempts = 0
-                owed.least_age = owed.most_age = NO_TIME
-                owed.was_replayed = True
-            owed.skips_probes |= owed.was_sent or owed.was_replayed
-            owed.is_due = True
-            self._move(owed, "waiting")
+    def stop_backfill(self, owed):
+        self._move(owed, "dead")
+
+    def send_again(self, owed):
+        if owed.state == "discarded":
+            owed.given_up.taken_back_at = self.now
+        if owed.state != "waiting":
+            owed.attempts = 0
+            owed.least_age = owed.most_age = NO_TIME
+            owed.was_replayed = True
+        owed.skips_probes |= owed.was_sent or owed.was_replayed
+        owed.is_due = True
+        self._move(owed, "waiting")
 
     def give_up(self, endpoint, entries):
         for owed in entries:
@@ -645,13 +646,13 @@ class Ledger:
         )
         self.stop(endpoint, "paused", "failing")
 
-    def check_that_nothing_is_held_up(self):
+    def check_that_nothing_is_held_up(self, awaits_replay):
         """Check that no due event is left unsent once the workers are idle."""
         for endpoint in self.endpoints:
             due = [] if endpoint.tenant in self.paused_tenants else [*endpoint.tests.values()]
             if self.is_probed(endpoint):
                 self._check_that_it_is_probed(endpoint)
-            else:
+            elif not awaits_replay(endpoint):
                 due += self._due(endpoint)
             due = [owed for owed in due if owed.state == "waiting" and not owed.is_erased]
             require(not due, "what is due is sent", f"{endpoint.name} lacks {due[:2]}")
@@ -661,12 +662,22 @@ class Ledger:
         due = [owed for owed in self.at(endpoint, "waiting") if owed.is_due and owed not in held]
         if endpoint.kind != "ordered":
             return due
-        is_blocked = any(
+        ahead = [owed for owed in due if all(owed.since < each.event.at for each in held)]
+        return [] if self._awaits_retry(endpoint) else ahead
+
+    def _awaits_retry(self, endpoint):
+        return any(
             owed.state == "waiting" and not owed.is_due and owed.is_closed is not True
             for owed in endpoint.owed.values()
         )
-        ahead = [owed for owed in due if all(owed.since < each.event.at for each in held)]
-        return [] if is_blocked else ahead
+
+    def could_send(self, endpoint, promises):
+        """Return those of a replay's promises that no pause, hold or order keeps back."""
+        if self.is_held(endpoint):
+            return []
+        free = [each for each in promises if not self.holds_on(each.event)]
+        is_blocked = free != promises or self.on_hold(endpoint) or self._awaits_retry(endpoint)
+        return [] if endpoint.kind == "ordered" and is_blocked else free
 
     def _check_that_it_is_probed(self, endpoint):
         for owed in self._due(endpoint):

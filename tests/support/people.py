@@ -22,6 +22,8 @@ KINDS = {
     "limited": {"max_in_flight": 4, "rate_limit_per_second": 20},
     "filtered": {"filter": FILTER},
 }
+LONG_REPLAY = {"plain": 80, "filtered": 80, "limited": 16, "ordered": 6}
+STOPS = ("pause", "pause", "cancel")
 NOTICES = "fencepost.endpoint.*"
 HELD_TYPES = ("*", "invoice.*", "refund.made")
 WAITS = {
@@ -34,7 +36,7 @@ WAITS = {
 }
 _TICK = re.compile(r'name="apart"\s+value="(?P<count>\d+)"(?P<required> required)?')
 WEIGHTS = {}
-"""How often each action is chosen, by name."""
+"""How often each action is chosen, by name. ``draw_history`` itself places those of weight 0."""
 
 
 def action(weight, *, needs_endpoint=True):
@@ -379,7 +381,7 @@ class People:
         self.world.simulation.wait(0.01)
         self.publish(endpoint, rng, 1)
         start()
-        self.world.simulation.finish_bulk_actions()
+        self.world.simulation.finish_discards()
         for event in wrong:
             event.is_discarded = True
         for each, owed in unsent:
@@ -459,23 +461,115 @@ class People:
         told = f"The operator replays one event of {endpoint.name} that is {owed.state}."
         id_ = self.world.read_delivery(endpoint, owed.event)["id"]
         self.calls.call("POST", f"/deliveries/{id_}/replay", json={})
-        self.ledger.send_again(endpoint, [owed])
+        self.ledger.send_again(owed)
         return told
 
     # Bulk actions
 
     @action(2)
     def replay_dead(self, endpoint, rng):
-        dead = self.ledger.at(endpoint, "dead")
-        if not dead:
+        if not (dead := self.ledger.at(endpoint, "dead")):
             return None
+        self._replay_dead(endpoint, rng)
+        return f"The operator replays the {len(dead)} dead letters of {endpoint.name}."
+
+    def _replay_dead(self, endpoint, rng):
+        dead = self.ledger.at(endpoint, "dead")
         if rng.random() < 0.5:
             self._start("replays", self._draft("replays", endpoint), len(dead))
         else:
             label = self._replay_on_page(self.world.person(None), endpoint, "dead")
             require(_number(label) == len(dead), "a button's number", f"“{label}”, {len(dead)}")
-        self.ledger.send_again(endpoint, dead)
-        return f"The operator replays the {len(dead)} dead letters of {endpoint.name}."
+        return self.world.note_replays((endpoint, owed.event) for owed in dead)
+
+    def replay_all(self):
+        """Replay the dead letters of every endpoint."""
+        endpoints = [each for each in self.ledger.endpoints if not each.removed_at]
+        dead = [(each, owed.event) for each in endpoints for owed in self.ledger.at(each, "dead")]
+        draft = self.calls.post("/replays", json={"filter": {"discarded": "0"}}, status=201)
+        self._start("replays", draft, len(dead))
+        return self.world.note_replays(dead)
+
+    def reject(self, endpoint, rng, count):
+        """Have the receiver reject new events, which become dead letters."""
+        self.world.receivers[endpoint] = Receiver("answers 422")
+        self.publish(endpoint, rng, count)
+        self.world.tick()
+
+    @action(0)
+    def replay_and_stop(self, endpoint, rng, verb=None):
+        """Replay more than a slow receiver takes in ten seconds, and think again."""
+        world = self.world
+        if self.ledger.is_held(endpoint) or endpoint.tenant in self.ledger.removed_tenants:
+            return None
+        self.reject(endpoint, rng, LONG_REPLAY[endpoint.kind])
+        if not self.ledger.at(endpoint, "dead"):
+            return f"The receiver of {endpoint.name} answers 422 for now."
+        world.receivers[endpoint] = Receiver()
+        replay = self.replay_all() if rng.random() < 0.3 else self._replay_dead(endpoint, rng)
+        self.publish(endpoint, rng, 1)
+        world.send_slowly(rng.choice([1, 3, 8]), endpoint)
+        told = f"The operator replays {endpoint.name}'s rejected events to a slow receiver."
+        if replay in world.replays.open:
+            told += f" {self._stop_replay(replay, verb or rng.choice(STOPS), endpoint, rng)}"
+        world.send()
+        return told
+
+    @action(0)
+    def stop_replay(self, endpoint, rng):
+        """Pause or cancel a replay that is paused, or that waits for something."""
+        world = self.world
+        world.check_replays()
+        going = [each for each in world.replays.open if each.state != "cancelled"]
+        if not going:
+            return None
+        told = self._stop_replay(rng.choice(going), rng.choice(STOPS), endpoint, rng)
+        world.send()
+        return told
+
+    def _stop_replay(self, replay, verb, slow, rng):
+        world = self.world
+        before = self._read_unsent(replay)
+        self._steer(replay, verb, rng)
+        world.replays.stop(replay, verb)
+        world.send_slowly(12, slow)
+        after = self._read_unsent(replay)
+        changed = [(before[key], row) for key, row in after.items() if before.get(key, row) != row]
+        require(not changed, "what was not sent stays as it was", changed[:1])
+        return f"The operator says “{verb}” to a replay, which has {len(replay.left)} left."
+
+    def _read_unsent(self, replay):
+        """Return what the API says of the dead letters that a replay has yet to send."""
+        unsent = {(each.endpoint.id, each.event.id) for each in replay.left}
+        return {
+            key: row
+            for row in self.world.api_list("/deliveries?state=dlq")
+            if (key := (row["subscription_id"], row["event_id"])) in unsent
+        }
+
+    @action(0, needs_endpoint=False)
+    def resume_replay(self, _, rng):
+        paused = [each for each in self.world.replays.open if each.state == "paused"]
+        if not paused:
+            return None
+        replay = rng.choice(paused)
+        self._steer(replay, "resume", rng)
+        self.world.replays.resume(replay)
+        return f"The operator resumes a replay, which has {len(replay.left)} left."
+
+    def _steer(self, replay, verb, rng):
+        """Press a replay's button, or call the API."""
+        operator = self.world.person(None)
+        states = {"pause": {"running"}, "resume": {"paused"}, "cancel": {"running", "paused"}}
+        for id_ in replay.ids:
+            if self.world.read_replay_state(id_) not in states[verb]:
+                continue
+            if rng.random() < 0.5:
+                self.calls.post(f"/replays/{id_}/{verb}", json={})
+                continue
+            page = operator.read(f"/replays/{id_}" + "/confirm/cancel" * (verb == "cancel"))
+            form = _form_for(page, f"{id_}/{verb}")
+            require(form and operator.submit(form)[1], "a button works", f"{verb} a replay")
 
     @action(2)
     def discard_dead(self, endpoint, _):
@@ -485,6 +579,7 @@ class People:
         if not dead or any(owed.state == "waiting" for owed in erased):
             return None
         self._start("discards", self._draft("discards", endpoint), len(dead))
+        self.world.simulation.finish_discards()
         ledger.give_up(endpoint, dead)
         return f"The operator discards the {len(dead)} dead letters of {endpoint.name}."
 
@@ -495,7 +590,6 @@ class People:
     def _start(self, things, draft, expected):
         require(draft["eligible"] == expected, "a draft's count", f"{draft}, not {expected}")
         self.calls.post(f"/{things}/{draft['id']}/start", json={"reason": "why not"})
-        self.world.simulation.finish_bulk_actions()
 
     @action(2)
     def backfill(self, endpoint, rng):
@@ -513,8 +607,7 @@ class People:
         person = self._somebody(endpoint, rng)
         label = self._replay_on_page(person, endpoint, "unsent", since="-3d")
         _check_label(label, endpoint, events)
-        for event in events:
-            ledger.backfill(endpoint, event)
+        self.world.note_replays((endpoint, event) for event in events)
         return f"The {person.role} backfills {endpoint.name}: “{label}”."
 
     def _replay_on_page(self, person, endpoint, kind, since=""):
@@ -527,7 +620,6 @@ class People:
         require(
             person.submit(start, **parse_qs(urlsplit(url).query))[1], "a button works", start.label
         )
-        self.world.simulation.finish_bulk_actions()
         return start.label
 
     # Incidents' buttons
@@ -565,11 +657,23 @@ class People:
         press.ticks_apart = rng.random() < 0.5
         told = press.run(page, self._meanwhile(endpoint, rng, may_pause=True))
         if press.form:
-            self.world.simulation.finish_bulk_actions()
-            self.ledger.send_again(endpoint, press.chosen_of(missing(), incident))
+            self._note_sending(endpoint, press.chosen_of(missing(), incident))
             if press.form.label.startswith(("Resume", "Turn on")):
                 self.ledger.resume(endpoint)
         return f"The {person.role} presses “{form.label}” on an incident of {endpoint.name}{told}."
+
+    def _note_sending(self, endpoint, entries):
+        """An incident's button replaces its paused replays, and lets a running one go on."""
+        world = self.world
+        for replay in world.replays.open:
+            if "cancelled" in map(world.read_replay_state, replay.ids):
+                world.replays.stop(replay, "cancel")
+        replay = world.note_replays((endpoint, owed.event) for owed in entries)
+        if not replay.ids:
+            world.replays.open.remove(replay)
+            promised = {each.owed for each in world.replays.owed_to(endpoint)}
+            forgotten = [each.event for each in replay.left if each.owed not in promised]
+            require(not forgotten, "the button sends what is missing", forgotten[:2])
 
     def _sent_by(self, endpoint, incident):
         return [] if incident.settled_at else self.world.judge.missing(endpoint)
@@ -593,8 +697,7 @@ class People:
         if not (incident := self._incident(endpoint, rng)):
             return None
         missing = self._sent_by(endpoint, incident)
-        with self.world.simulation.workers_on_call():
-            response = self.calls.call("POST", f"/incidents/{incident.id}/send-missing", json={})
+        response = self.calls.call("POST", f"/incidents/{incident.id}/send-missing", json={})
         if response.status_code == 409:
             require(not missing, "the call sends what is missing", response.text)
             return None
@@ -603,8 +706,7 @@ class People:
         is_own &= incident == self.world.judge.incidents[endpoint][0]
         details = f"{response.json}, with {stop}"
         require(response.json["resumed"] == is_own, "the call lifts only its own pause", details)
-        self.world.simulation.finish_bulk_actions()
-        self.ledger.send_again(endpoint, missing)
+        self._note_sending(endpoint, missing)
         if is_own:
             self.ledger.resume(endpoint)
         return f"A script sends what an incident of {endpoint.name} has left missing."
@@ -641,7 +743,7 @@ class People:
         press.ticks_apart = rng.random() < 0.5
         dialog = person.open(html.unescape(link[1]))
         told = press.run(dialog, self._meanwhile(endpoint, rng, may_pause=False))
-        self.world.simulation.finish_bulk_actions()
+        self.world.simulation.finish_discards()
         ledger.give_up(endpoint, press.chosen_of(lost(), incident))
         return f"The {person.role} discards what {endpoint.name} has missed{told}."
 

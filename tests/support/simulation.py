@@ -60,9 +60,10 @@ STATEMENTS: Final = {
 _DUE_WORK: Final = """
 SELECT 'outbox', count(*) FROM webhook_outboxes HAVING count(*) > 0
 UNION ALL
-SELECT 'bulk', sum(n) FROM (SELECT requeued AS n FROM webhook_replays WHERE state = 'RUNNING'
-                            UNION ALL SELECT discarded FROM webhook_discards WHERE state = 'RUNNING') b
-HAVING count(*) > 0
+SELECT 'discards', sum(discarded) FROM webhook_discards WHERE state = 'RUNNING' HAVING count(*) > 0
+UNION ALL
+SELECT 'replays', sum(requeued + skipped + sending) FROM webhook_replays
+ WHERE next_batch_at IS NOT NULL HAVING count(*) > 0
 UNION ALL
 SELECT 'deliveries', sum(hashtext(d.id::text || d.seq))
   FROM webhook_deliveries d JOIN webhook_subscriptions s ON s.id = d.subscription_id
@@ -72,7 +73,7 @@ SELECT 'deliveries', sum(hashtext(d.id::text || d.seq))
            AND (s.state = 'active' OR d.event_type LIKE 'fencepost.test%')
            AND (SELECT t.paused_reason FROM webhook_tenants t WHERE t.id = s.tenant) IS NULL)
 HAVING count(*) > 0
-"""  # noqa: E501
+"""
 
 PAYLOAD_SIZES: Final = 30, 5000, 30, 20_000
 """Too small to compress, large enough, and so large that it needs a worker's byte budget."""
@@ -262,8 +263,10 @@ class Simulation:
             if idle_turns:  # a limit or the pace of a replay may be in the way
                 self.wait(0.6)
                 work = self._due_work()
-            if "bulk" in work:
+            if "discards" in work:
                 self.run_jobs("background")
+            if "replays" in work:
+                self.feed_replays()
             worker = self.start_requests()
             self.wait(0.002)
             started = list(worker.transport.open.items())
@@ -291,9 +294,20 @@ class Simulation:
             while steps[thread]() == 0:
                 pass
 
+    def feed_replays(self) -> None:
+        """Let the next worker hand over what the replays may send now, and send nothing."""
+        job = self._next_worker("replays").jobs["replays"]
+        while job.run() == 0:
+            pass
+
     def finish_bulk_actions(self) -> None:
-        """Let the workers carry out the replays and discards that run, and send nothing."""
-        while "bulk" in self._due_work():
+        """Let the workers carry out the discards and feed the replays, and send nothing."""
+        if "replays" in self._due_work():
+            self.feed_replays()
+        self.finish_discards()
+
+    def finish_discards(self) -> None:
+        while "discards" in self._due_work():
             self.wait(1)
             self.run_jobs("background")
 
@@ -301,7 +315,7 @@ class Simulation:
     def workers_on_call(self) -> Iterator[None]:
         """Let the workers act whenever a request of the dashboard waits for them."""
         with patch("fencepost.operations.bulk.threading") as threading:
-            threading.Event().wait = lambda _: self.finish_bulk_actions()
+            threading.Event().wait = lambda _: self.finish_discards()
             yield
 
     def _next_worker(self, name: str = "") -> SteppedWorker:
@@ -424,7 +438,7 @@ class Simulation:
     def calm_down(self) -> None:
         """Respond with 200 and run the workers until every delivery is finished.
 
-        Fails if a delivery or an event in the outbox is stuck.
+        Fails if a delivery, a replay or an event in the outbox is stuck.
         """
         while self.witness.holds:
             do(self, release, 0)
@@ -440,10 +454,12 @@ class Simulation:
                 for worker in self.workers:
                     worker.steps["settle"]()
                     worker.steps["claim"]()
+            self.send_all_that_is_due(lambda _: AttemptResult(200))
             left = self.root.execute(
                 "SELECT id, current_state, next_attempt_at FROM webhook_deliveries"
                 " WHERE next_attempt_at IS NOT NULL UNION ALL"
-                " SELECT event_id, 'in the outbox', created_at FROM webhook_outboxes"
+                " SELECT event_id, 'in the outbox', created_at FROM webhook_outboxes UNION ALL"
+                " SELECT id, 'a replay', started_at FROM webhook_replays WHERE state = 'RUNNING'"
             ).fetchall()
             if not left:
                 self.witness.check_nothing_is_owed()
@@ -477,6 +493,17 @@ def replay_many(simulation: Simulation, which: int) -> None:
     states = (State.DLQ, State.RETRIED, State.DELIVERED)[: 1 + which % 3]
     draft = draft_replay(simulation.people, DeliveryFilter(state=states), reason="x", actor="dana")
     bulk.start_action(simulation.people, Replay, draft.id, actor="dana")
+
+
+def steer_replay(simulation: Simulation, which: int) -> None:
+    """Pause, resume or cancel the latest replay that has not ended."""
+    id_ = _one_of(
+        simulation,
+        0,
+        "SELECT id FROM webhook_replays WHERE state IN ('RUNNING', 'PAUSED') ORDER BY id DESC",
+    )
+    verb = ("pause", "resume", "cancel")[which % 3]
+    bulk.pause_resume_or_cancel(simulation.people, Replay, id_, verb, actor="dana")
 
 
 def discard_many(simulation: Simulation, which: int) -> None:
@@ -574,7 +601,7 @@ def kill(simulation: Simulation, which: int) -> None:
 ACTS: Final[Sequence[Act]] = (
     *[replay] * 4, *[discard] * 2, *[replay_many] * 3, *[discard_many] * 2, pause, resume, resume,
     remove, rotate, revoke, change_keys, restart, kill, hold, release, release,
-    add_under_fast_clock, publish_mismatch,
+    add_under_fast_clock, publish_mismatch, *[steer_replay] * 3,
 )  # fmt: skip
 
 

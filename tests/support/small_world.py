@@ -25,7 +25,6 @@ from support.small_ledger import (
     Trouble,
     overlaps,
 )
-from support.workers import SteppedWorker
 from support.world import BaseWorld
 
 _SENDING_JOBS = ("incidents", "deferrals", "rests", "routes")
@@ -50,18 +49,6 @@ SELECT least(d.next_attempt_at,
 """
 
 
-class _Worker(SteppedWorker):
-    """Its jobs can be run by name."""
-
-    def __init__(self, *args, **options):
-        self.jobs = {}
-        super().__init__(*args, **options)
-
-    def _make_job_step(self, job):
-        self.jobs[job.name] = job
-        return super()._make_job_step(job)
-
-
 def accept(_delivery):
     return 200, 0
 
@@ -72,7 +59,7 @@ class SmallWorld(BaseWorld):
     def __init__(self, url, settings, endpoint_keyring, *, dead_letter_days, **options):
         if dead_letter_days:
             settings = partial(settings, dead_letter_retention_days=dead_letter_days)
-        super().__init__(url, settings, endpoint_keyring, make_worker=_Worker, **options)
+        super().__init__(url, settings, endpoint_keyring, **options)
         self.ledger = SmallLedger(
             RETENTION.days * DAY,
             (dead_letter_days or inf) * DAY,

@@ -12,6 +12,7 @@ from fencepost.settings import Settings
 from fencepost.store.installation import environment
 from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING
 from fencepost.store.sending.leases import read_endpoints_by_subscription, read_sealed_payloads
+from fencepost.worker.jobs import Job
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction, StepLoopThread
 from fencepost.worker.transport.call import ResultCallback
 from fencepost.worker.worker import Worker
@@ -111,6 +112,7 @@ class SteppedWorker(Worker):
         follows_choices: bool = False,
     ) -> None:
         self.steps: dict[str, StepFunction] = {}
+        self.jobs: dict[str, Job] = {}
         self.transport = FakeTransport(on_request)
         self.link = link
         with (
@@ -156,6 +158,10 @@ class SteppedWorker(Worker):
         """Record a last heartbeat, with the state ``stopped``."""
         self._state = "stopped"
         self._record_stop()
+
+    def _make_job_step(self, job: Job) -> StepFunction:
+        self.jobs[job.name] = job
+        return super()._make_job_step(job)
 
     def _make_step_thread(self, name: str, step: StepFunction) -> StepLoopThread:
         self.steps[name] = step

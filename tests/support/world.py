@@ -7,7 +7,7 @@ import html
 import json
 import os
 import re
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -25,6 +25,7 @@ from support.dashboard import Api, form_token
 from support.invariants import check
 from support.judge import Judge
 from support.ledger import HOUR, RETENTION, Event, Ledger, require
+from support.replay_ledger import Replays, Stored
 from support.simulation import Simulation
 
 OPERATORS_ADDRESS = "ops@sender.test"
@@ -34,10 +35,17 @@ SETTINGS = {
     "alert_emails": OPERATORS_ADDRESS,
     "retention_days": RETENTION.days,
 }
+SLOW_ANSWER = timedelta(seconds=6)
 TICK_SECONDS = 21
 """Long enough for every job of a worker that people wait for to be due again."""
 _MARKS = (70, 11 * 60, 17 * 60, 3 * 3600, 25 * 3600, 97 * 3600)
 """A long wait has ticks at these seconds: just after each time at which the manual says to act."""
+_STORED = """
+SELECT d.subscription_id::text, d.event_id::text, d.replay_id::text, a.state = 'WITHDRAWN',
+       d.dead_reason = 'replay_stopped'
+  FROM webhook_deliveries d
+  JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.seq = d.seq - 1
+"""
 _FORM = re.compile(r'<form\b[^>]*\baction="([^"]*)"[^>]*>(.*?)</form>', re.DOTALL)
 _HIDDEN = re.compile(r'<input type="hidden" name="(\w+)" value="([^"]*)"')
 _BUTTON = re.compile(r"<button\b[^>]*>(.*?)</button>", re.DOTALL)
@@ -198,10 +206,13 @@ class World(BaseWorld):
     def __init__(self, url, settings, endpoint_keyring):
         super().__init__(url, settings, endpoint_keyring)
         self.ledger = Ledger(lambda: self.simulation.now)
+        self.replays = Replays(self.ledger)
         self.judge = Judge(self.ledger, self)
         self.receivers = {}
         self._unsendable_since = {}
         self._seen_requests = 0
+        self._seen_replays = set()
+        self._slow_answers = {}  # when each open request ends, and with what
         self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
         self.simulation.beat()
 
@@ -216,10 +227,12 @@ class World(BaseWorld):
 
     def tick(self, seconds=TICK_SECONDS):
         simulation = self.simulation
+        self._end_slow_requests()
         simulation.wait(max(seconds, TICK_SECONDS))
         simulation.beat()
         self.send()
         simulation.run_jobs("background")
+        self.follow_replays()
         self._follow_erasures()
         self._follow_workers_discards()
         while self._run_upkeep():
@@ -227,7 +240,10 @@ class World(BaseWorld):
             is_pausing = any(each.deserves_pause for each in self.ledger.endpoints)
             simulation.wait(TICK_SECONDS if is_pausing else 2.1)
             simulation.beat()
-        self.ledger.check_that_nothing_is_held_up()
+        self.follow_replays()
+        self.ledger.check_that_nothing_is_held_up(self.replays.keeps_back)
+        self.replays.check_that_nothing_is_held_up(self.ledger.endpoints)
+        self.check_replays()
         simulation.run_jobs("mail")
 
     def _run_upkeep(self):
@@ -249,16 +265,88 @@ class World(BaseWorld):
 
     def send(self):
         """Return whether the workers had anything to do."""
+        self._end_slow_requests()
+        with self._following_workers():
+            return self.simulation.send_all_that_is_due(self._reply)
+
+    @contextmanager
+    def _following_workers(self):
+        """Learn what the workers have done without a request."""
         began_at = self.ledger.now
+        self.follow_replays()
         self.ledger.see_workers_run()
         were_free = [each for each in self.ledger.endpoints if not self.ledger.is_held(each)]
-        has_moved = self.simulation.send_all_that_is_due(self._reply)
+        yield
+        self.follow_replays()
         for endpoint in were_free:
             read_end = partial(self._read_end, endpoint)
             self.ledger.apply_filter(endpoint, read_end)
             self.ledger.see_last_requests(endpoint, began_at, read_end)
         require(not self.simulation.witness.wrong, "the engine", self.simulation.witness.wrong)
-        return has_moved
+        self.follow_replays()
+
+    def send_slowly(self, seconds, slow):
+        """Let seconds pass one by one, while one endpoint is slow. Its requests may stay open."""
+        simulation = self.simulation
+        for _ in range(seconds):
+            simulation.wait(1)
+            if self.ledger.now.second % 5 == 0:
+                simulation.beat()
+            with self._following_workers():
+                self._end_slow_requests(until=self.ledger.now)
+                simulation.feed_replays()
+                for _ in simulation.workers:
+                    while self._start_requests(slow):
+                        self._end_slow_requests(until=self.ledger.now)
+            self.check_replays()
+
+    def _start_requests(self, slow):
+        """Return whether any can be answered at once."""
+        worker = self.simulation.start_requests()
+        self.simulation.wait(0.002)
+        is_any_quick = False
+        for lease, (request, _) in worker.transport.open.items():
+            if lease not in self._slow_answers:
+                is_slow = self._endpoint_of(request) is slow
+                ends_at = self.ledger.now + is_slow * SLOW_ANSWER
+                self._slow_answers[lease] = ends_at, worker, request, self.receive(request)
+                is_any_quick |= not is_slow
+        return is_any_quick
+
+    def _end_slow_requests(self, until=None):
+        if not self._slow_answers:
+            return
+        for lease, (ends_at, worker, request, status) in list(self._slow_answers.items()):
+            if until is None or ends_at <= until:
+                del self._slow_answers[lease]
+                worker.transport.answer(lease, self._answer(request, status))
+        for worker in self.simulation.workers:
+            worker.steps["settle"]()
+
+    # Replays
+
+    def note_replays(self, wanted):
+        """Write into the ledger that the replays which have just started are to send these."""
+        listed = self.api("/replays?limit=100")["data"]
+        started = {each["id"] for each in listed if each["started_at"]} - self._seen_replays
+        self._seen_replays |= started
+        return self.replays.start(sorted(started), wanted)
+
+    def follow_replays(self):
+        if not self.replays.promises:
+            return
+        rows = self.simulation.root.execute(_STORED)
+        stored = {(sub, event): Stored(*rest) for sub, event, *rest in rows}
+        self.replays.follow(lambda each: stored.get((each.endpoint.id, each.event.id), Stored()))
+
+    def check_replays(self):
+        self.replays.check_states(self.read_replay_state)
+
+    def read_replay_state(self, id_):
+        found = self.calls.call("GET", f"/replays/{id_}")
+        return "done" if found.status_code == 404 else found.json["state"].lower()
+
+    # Erasures and discards
 
     def _follow_erasures(self):
         """A removed tenant's event is erased some time after its delivery to * has ended."""
@@ -331,7 +419,9 @@ class World(BaseWorld):
     # Receivers and mailboxes
 
     def _reply(self, request):
-        status = self.receive(request)
+        return self._answer(request, self.receive(request))
+
+    def _answer(self, request, status):
         self.see_answer(request, status)
         return AttemptResult(status) if status else AttemptResult(None, ErrorClass.TIMEOUT)
 
@@ -347,15 +437,23 @@ class World(BaseWorld):
     def _see_new_requests(self):
         """Requests that leave together are all judged before any of them is answered."""
         requests = self.simulation.witness.requests
+        if len(requests) > self._seen_requests:
+            self.follow_replays()
         for received in requests[self._seen_requests :]:
             if endpoint := self._endpoint_at(received.target):
-                self.ledger.see_request(endpoint, received.header("webhook-id"))
+                event_id = received.header("webhook-id")
+                self.ledger.see_request(endpoint, event_id)
+                if owed := endpoint.owed.get(event_id):
+                    self.replays.see_request(endpoint, owed)
         self._seen_requests = len(requests)
 
     def see_answer(self, request, status):
         ledger = self.ledger
         if endpoint := self._endpoint_of(request):
-            ledger.see_answer(endpoint, dict(request.headers)["webhook-id"], status)
+            event_id = dict(request.headers)["webhook-id"]
+            ledger.see_answer(endpoint, event_id, status)
+            if owed := endpoint.owed.get(event_id):
+                self.replays.see_answer(endpoint, owed, is_success=status == 200)
             return
         payload = json.loads(request.body)
         is_notice = "endpoint" in payload

@@ -3,6 +3,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from support.small_world import SmallWorld
+from support.world import World
 
 
 @pytest.fixture
@@ -15,6 +16,18 @@ def new_small_world(fresh_database, settings, endpoint_keyring, monkeypatch):
             fresh_database() as url,
             closing(SmallWorld(url, settings, endpoint_keyring, **options)) as world,
         ):
+            yield world
+
+    return make
+
+
+@pytest.fixture
+def new_world(fresh_database, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+
+    @contextmanager
+    def make():
+        with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
             yield world
 
     return make

@@ -7,30 +7,25 @@ import ast
 import os
 import random
 from collections import Counter
-from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
-from support import histories, judge, ledger, small_judge, small_ledger, small_messages
+from support import (
+    histories,
+    judge,
+    ledger,
+    replay_ledger,
+    small_judge,
+    small_ledger,
+    small_messages,
+)
 from support.people import WEIGHTS, People
-from support.world import Receiver, World
+from support.world import Receiver
 
 HISTORIES = int(os.environ.get("TEST_HISTORIES", "16"))
 FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
 SHRINKS = os.environ.get("TEST_SHRINK") != "0"
-
-
-@pytest.fixture
-def new_world(fresh_database, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
-
-    @contextmanager
-    def make():
-        with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
-            yield world
-
-    return make
 
 
 @pytest.mark.slow
@@ -111,7 +106,9 @@ def test_endpoint_with_bad_events_is_down_only_after_15_minutes(new_world):
         assert not all(owed.was_sent for owed in shop.owed.values())
 
 
-@pytest.mark.parametrize("module", [ledger, judge, small_ledger, small_judge, small_messages])
+@pytest.mark.parametrize(
+    "module", [ledger, replay_ledger, judge, small_ledger, small_judge, small_messages]
+)
 def test_ledger_and_judge_import_no_product_code(module):
     imported = {
         getattr(node, "module", None) or node.names[0].name
