@@ -45,6 +45,21 @@ def test_rest_ends_at_its_time(receivers, seconds, probes):
     assert receivers.requests_by_event.keys() == set(events)
 
 
+def test_a_wait_for_a_short_rest_is_not_blamed_on_the_concurrency_limit(receivers):
+    receivers.add()
+    ask_to_wait(receivers, 30)
+    receivers.publish(10)
+    receivers.answer(OK)
+    receivers.run(40, every=10)
+    reasons = receivers.column(
+        "SELECT a.detail ->> 'waited_for' FROM webhook_delivery_attempts a"
+        " JOIN webhook_deliveries d ON d.id = a.delivery_id"
+        " WHERE a.state = 'LEASED' AND d.attempt_count = 1"
+    )
+    assert "endpoint" in reasons
+    assert "slot" not in reasons
+
+
 def test_neither_a_passed_test_nor_a_request_from_before_ends_a_rest(receivers):
     sub = receivers.add()
     simulation = receivers.simulation
