@@ -9,6 +9,7 @@ import click
 from fencepost import operations as ops
 from fencepost.access.identities import TOKEN_ROLES, TOKEN_SCOPES, USER_ROLES
 from fencepost.access.passwords import MIN_PASSWORD_LENGTH, hash_password
+from fencepost.cli.new_tenants import refuse_name_as_id
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
@@ -251,6 +252,7 @@ def add_token(
     The token is shown only once. Clients send it as `Authorization: Bearer TOKEN`.
     """
     with open_session() as db:
+        refuse_name_as_id(db.conn, tenant)
         token, text = ops.tokens.create_token(
             db, name, role=role, scopes=scopes or None, days=days, tenant=tenant
         )

@@ -12,6 +12,7 @@ import click
 from fencepost import operations as ops
 from fencepost.cli import health_words
 from fencepost.cli.dlq import backfill
+from fencepost.cli.new_tenants import refuse_name_as_id
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import Session, open_session, open_snapshot_session
 from fencepost.cli.subscription_fields import (
@@ -110,6 +111,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     """
     fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
+        refuse_name_as_id(db.conn, fields.get("tenant"))
         try:
             added, secret = ops.subscriptions.create_subscription(
                 db,

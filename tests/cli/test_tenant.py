@@ -113,3 +113,12 @@ def test_a_name_is_set_by_commands_and_files_and_shown_beside_the_id(fencepost, 
         assert "17" in row.split()
         assert row.endswith("Acme Tools")
     assert fencepost.json("tenant", "edit", "17", "--name", "none")["name"] is None
+
+
+def test_a_tenants_name_is_not_taken_for_a_new_id(fencepost):
+    fencepost.run("tenant", "add", "17", "--name", "Initech")
+    for command in (
+        ("token", "add", "ci", "--role", "viewer"),
+        ("subscription", "add", "shop", "http://127.0.0.1:9009/hook"),
+    ):
+        assert "'17'" in fencepost.run(*command, "--tenant", "Initech", status=2).stderr
