@@ -328,8 +328,8 @@ window.probe = (() => {
   function unfoldForm(number) {
     const form = elementOf(number);
     for (const fold of all("details", form)) fold.open = true;
-    const place = form.closest("dialog") ? "dialog" : "main";
-    return `${place} form[method=post][action^="${form.getAttribute("action").split("?")[0]}"]`;
+    if (form.closest("dialog")) return `dialog ${KINDS.form}`;
+    return `main ${KINDS.form}[action^="${form.getAttribute("action").split("?")[0]}"]`;
   }
 
   /* The browser would not let it through, and it is the server that must refuse it. */

@@ -188,15 +188,18 @@ class _Walker:
         tab, person = self._tab, self._person
         form = tab.call("unfoldForm", person.pick(tab.controls(), "form").number)
         for _ in range(4):
-            person.use(person.pick(tab.controls(form), "choice", "select", "text", "number"))
-            tab.settle()
+            if field := person.pick(tab.controls(form), "choice", "select", "text", "number"):
+                person.use(field)
+                tab.settle()
         inside = tab.controls(form)
         spoiled = person.pick(inside, "text")
+        buttons = [each for each in inside if each.kind == "submit"]
+        if not (spoiled and buttons):  # a choice may have taken them away
+            return True
         entered = tab.call("spoil", spoiled.number, _TOO_LONG)
         self._say(f"type far too much into {spoiled.name}")
-        buttons = [each for each in inside if each.kind == "submit"]
         before = self._sight
-        if not (buttons and person.click(buttons[-1])):
+        if not person.click(buttons[-1]):
             return True
         after, person.used = self._look(), None
         self._fresh_loads.clear()

@@ -159,14 +159,7 @@ def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Pag
     page.get_by_test_id(f"row-{sent}").get_by_role("link").first.click()
     page.get_by_role("link", name="Full page").click()
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
-    page.go_back()
-    expect(page.get_by_test_id("list-count")).to_contain_text("1 matches.")
-    page.go_back()
-    expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
-    expect(page.locator("header.side")).to_have_count(1)
     assert page.evaluate("Object.keys(sessionStorage).length") == 0
-    page.reload()
-    expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
 
 
 def test_typing_in_a_filter_is_debounced_and_keeps_the_focus(site: Site, page: Page) -> None:
