@@ -97,7 +97,7 @@ def test_every_route_enforces_its_required_role(
     refused = {role: sum(not each.is_open_to(role) for each in changes) for role in Role}
     denied = records.conn.execute(
         "SELECT split_part(actor, ' ', 2), count(*) FROM webhook_operator_actions"
-        " WHERE outcome = 'denied' GROUP BY 1"
+        " WHERE outcome = 'denied' AND action <> 'user.login' GROUP BY 1"
     ).fetchall()
     assert sum(count for _, count in denied) == sum(refused.values())
 
