@@ -124,6 +124,12 @@
     if (!page.ariaBusy && page.querySelector("#results:has(> .empty) #new-rows a")) showNewRows();
   });
 
+  for (const name of ["live:tick", "live:resync"]) {
+    document.body.addEventListener(name, () => {
+      if (!page.ariaBusy && page.querySelector("[data-refills]")) showNewRows();
+    });
+  }
+
   addEventListener("popstate", () => {
     if (shown === here() && !page.ariaBusy) return; // only the anchor has changed
     for (const each of document.querySelectorAll("dialog[open]")) each.close();

@@ -6,8 +6,8 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Response, abort, g, jsonify, render_template, request, url_for
-from markupsafe import Markup
+from flask import Response, abort, current_app, g, jsonify, request, url_for
+from jinja2.environment import TemplateModule
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
@@ -200,14 +200,15 @@ def side_panel(delivery_id: str) -> Response:
 
 
 @blueprint.app_template_global()
-def render_side_panel(delivery_id: UUID) -> Markup:
-    """Render the panel of a list's page. It is empty if the delivery is gone."""
+def render_side_panel(delivery_id: UUID) -> TemplateModule | None:
+    """Render the panel of a list's page, unless the delivery is gone."""
     try:
         context = _read_view_context(delivery_id, DeliveryPageParams())
     except NotFoundError:
-        return Markup()
-    view = render_template("deliveries/_view.html", in_panel=True, opened={}, **context)
-    return Markup(view)  # noqa: S704 - a rendered template
+        return None
+    context |= {"in_panel": True, "opened": {}}
+    current_app.update_template_context(context)
+    return current_app.jinja_env.get_template("deliveries/_view.html").make_module(context)
 
 
 def _render_view_if_changed(delivery_id: str, *, in_panel: bool) -> Response:

@@ -15,7 +15,7 @@ from fencepost.resources import resource_path
 STATIC = resource_path("static")
 VENDORED = tomllib.loads((STATIC / "vendor" / "VENDOR.toml").read_text())["file"]
 BUDGETS = {
-    "address.js": (5_400, 2_200),
+    "address.js": (5_600, 2_300),
     "app.css": (11_000, 3_700),
     "app.js": (12_600, 4_800),
     "charts.css": (12_500, 3_500),
@@ -37,7 +37,7 @@ BUDGETS = {
     "menus.js": (4_200, 1_700),
     "narrow.css": (5_000, 1_700),
     "panel.js": (2_500, 1_200),
-    "parts.css": (15_500, 3_900),
+    "parts.css": (15_800, 4_000),
     "portal.css": (2_500, 1_000),
     "regions.js": (2_100, 1_000),
     "renewal.js": (5_000, 2_100),

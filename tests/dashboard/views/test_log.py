@@ -65,7 +65,7 @@ def walk(client, records, url, link):
     while url:
         page = read(client, url)
         pages.append([id_ for id_, _ in lines(records, page)])
-        url = next(iter(re.findall(rf'hx-get="([^"]+)"[^>]*>{link}<', page)), None)
+        url = next(iter(re.findall(rf'href="([^"]+)"[^>]*>{link}<', page)), None)
     return pages
 
 
