@@ -192,9 +192,8 @@ def bounds_for_picker(
     """Return ``from`` and ``to`` of the period that figures are of. A preset stays a preset."""
     window = resolve_period(since, until, g.now)
     (first,) = read.format_time_bound(since)
-    is_preset = first in PRESET_RANGE_LABELS and not _has_ended(window)
     first_minute = round_down_to_period(read.to_absolute_time(since, g.now), MINUTE)
-    if first_minute != window.since and not is_preset:
+    if first_minute != window.since and first not in PRESET_RANGE_LABELS:
         (first,) = read.format_time_bound(window.since)
     return first, read.format_time_bound(window.until)[0] if _has_ended(window) else None
 

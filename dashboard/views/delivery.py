@@ -32,6 +32,7 @@ from fencepost.dashboard.ui.names import (
     read_enum_query_param,
 )
 from fencepost.dashboard.ui.payloads import download_payload_or_body, read_payload_context
+from fencepost.dashboard.ui.presentation import format_time_to_millisecond
 from fencepost.dashboard.ui.revealing import (
     read_failure_hint,
     read_response_excerpt,
@@ -272,7 +273,10 @@ def as_csv(delivery_id: str) -> Response:
     id_ = parse_path_id(delivery_id, "delivery")
     conn = current_request_connection()
     delivery = get_delivery(conn, id_)
-    rows = [convert.trail_row_json(row) for row in read_trail(conn, delivery.id)]
+    rows: list[dict[str, Any]] = [
+        {**convert.trail_row_json(row), "at": format_time_to_millisecond(row.created_at)}
+        for row in read_trail(conn, delivery.id)
+    ]
     lines = [
         {**row, "detail": waterfall.format_trail_detail_json(row["detail"])}.values()
         for row in rows
