@@ -293,6 +293,10 @@ def _write_replays(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
             " next_batch_at) VALUES (%s, %s, %s, %s, NULL)",
             parts,
         )
+        cur.execute(
+            "UPDATE webhook_replay_parts p SET delivered = r.delivered, failed = r.failed"
+            " FROM webhook_replays r WHERE r.id = p.replay_id"
+        )
 
 
 def _write_discards(conn: Connection[Any], plan: Plan, writer: Writer) -> None:

@@ -72,14 +72,16 @@ DECLARE
     moment CONSTANT timestamptz := fencepost_now();
 BEGIN
     WITH
-    -- A part's deliveries get five seconds to start, which spares most trails these rows.
+    -- A part's deliveries get five seconds to start, which spares most trails these rows, unless the endpoint fails.
     -- Then they are all withdrawn together, so that none overtakes an earlier one.
     stopped AS MATERIALIZED (
         SELECT p.subscription_id FROM webhook_replays r JOIN webhook_replay_parts p ON p.replay_id = r.id
-         WHERE r.id = replay AND p.sending > 0 AND (r.state <> 'RUNNING' OR p.paused_reason IS NOT NULL)
-           AND (SELECT min(q.handed_over_at) FROM webhook_replay_queue q
-                 WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over)
-               <= moment - interval '5 seconds'
+         WHERE r.id = replay AND p.sending > 0
+           AND (p.paused_reason IS NOT NULL
+                OR r.state <> 'RUNNING'
+                   AND (SELECT min(q.handed_over_at) FROM webhook_replay_queue q
+                         WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over)
+                       <= moment - interval '5 seconds')
     ),
     unsent AS MATERIALIZED (
         SELECT q.*, d.delivery_row

@@ -125,11 +125,13 @@ def _backfill_sql_params(
 def run_backfill_batch(conn: Connection[Any], replay: Replay, part: Part, limit: int) -> None:
     """Make and hand over a backfill's next deliveries, up to the confirmed count.
 
+    It first lists those that an earlier backfill has withdrawn.
     If it is locked out, it makes none, and the part's next turn tries again.
     """
+    wanted_query = _wanted_events_sql(replay.filter, _SQL.no_condition)
+    list_withdrawn = sql.SQL(_SQL.list_withdrawn_into_queue).format(wanted_query=wanted_query)
     query = sql.SQL(_SQL.run_backfill_batch).format(
-        range_condition=sql.SQL(_SQL.backfill_range_condition),
-        wanted_query=_wanted_events_sql(replay.filter, _SQL.no_condition),
+        range_condition=sql.SQL(_SQL.backfill_range_condition), wanted_query=wanted_query
     )
     remaining = part.eligible - part.listed
     params: dict[str, object] = {
@@ -150,6 +152,9 @@ def run_backfill_batch(conn: Connection[Any], replay: Replay, part: Part, limit:
             params |= _backfill_sql_params(sub, replay.filter)
             is_of_incident = _PASSED_BY_FILTER_KEY in replay.filter
             if is_of_incident and conn.execute(_SQL.is_any_event_awaiting_fan_out, params).rowcount:
+                return
+            if not part.listed and (withdrawn := conn.execute(list_withdrawn, params).rowcount):
+                part.record_listing(withdrawn, is_last=withdrawn == remaining)
                 return
             params["after"] = fetch_value(conn, _SQL.read_backfill_cursor, params) or UUID(int=0)
             # Do not prepare the statement: the right index depends on the tenant.

@@ -48,6 +48,19 @@ SELECT true FROM webhook_outboxes o
    AND o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out')
  LIMIT 1
 
+-- name: was_withdrawn
+-- A stopped backfill made this delivery and never sent it, so its event is still missing.
+d.dead_reason IS NOT DISTINCT FROM 'replay_stopped' AND d.discarded_at IS NULL
+
+-- name: list_withdrawn_into_queue
+INSERT INTO webhook_replay_queue (replay_id, subscription_id, place, delivery_id, event_type, moved_in)
+SELECT %(replay_id)s, d.subscription_id, d.position, d.id, d.event_type, d.moved_in
+  FROM webhook_deliveries d
+ WHERE d.subscription_id = %(subscription_id)s AND coalesce(d.last_error, '') = '' AND {is_undiscarded_dead_letter}
+   AND {was_withdrawn} AND d.dead_at <= %(drafted_at)s
+   AND EXISTS ({wanted_query} AND e.id = d.event_id)
+ LIMIT %(remaining)s
+
 -- name: draft_backfill
 WITH
 -- Use EXCEPT instead of a join: the statistics show no deliveries for a new subscription,
@@ -59,6 +72,7 @@ missed AS (
     EXCEPT
     SELECT d.event_id FROM webhook_deliveries d
      WHERE d.subscription_id = %(subscription_id)s AND d.id >= fencepost_uuid7_floor(%(since)s)
+       AND NOT ({was_withdrawn})
 ),
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 drafted AS (

@@ -106,6 +106,7 @@ def _pause_failing_parts(
     for part in parts:
         if part.paused_reason is None and (reason := part.find_reason_to_pause()):
             part.paused_reason = paused[part.subscription_id] = reason
+            part.has_more_now = True  # the next turn withdraws its window
             write_audit_entry(
                 conn,
                 actor=f"worker {worker_id}",

@@ -12,7 +12,9 @@ SELECT {columns}
    FOR NO KEY UPDATE OF r SKIP LOCKED
 
 -- name: has_replay_work
-SELECT EXISTS (SELECT FROM webhook_replays WHERE next_batch_at IS NOT NULL) OR EXISTS (SELECT FROM webhook_replay_outcomes)
+SELECT EXISTS (SELECT FROM webhook_replays
+                WHERE next_batch_at IS NOT NULL AND (waits_for IS NULL OR next_batch_at <= fencepost_now()))
+    OR EXISTS (SELECT FROM webhook_replay_outcomes)
 
 -- name: prefer_indexes
 -- The queue's statistics are nearly always stale.

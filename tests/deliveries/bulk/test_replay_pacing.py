@@ -55,6 +55,16 @@ class Run:
         with self.conn.transaction(), acting_as(self.conn, "dashboard"):
             bulk.pause_resume_or_cancel(self.conn, Replay, self.id, verb, actor=DANA)
 
+    def go_on(self, verb):
+        """Resume after a pause, or send the rest after a cancel."""
+        if verb == "pause":
+            self.press("resume")
+            self.wait(0)
+            return
+        with self.conn.transaction():
+            self.id = replays.redraft_replay(self.conn, self.id, actor=DANA).id
+        self.confirm()
+
     def parts(self):
         parts = replays.list_replay_parts(self.conn, self.id)
         return {part.subscription_id: part for part in parts}
@@ -162,6 +172,16 @@ def test_a_failing_endpoint_pauses_only_its_part_and_resume_tries_again(records,
     assert (replay.state, astuple(replay.progress)) == ("DONE", (17, 88, 0, 0, 0))
 
 
+def test_an_endpoint_that_breaks_midway_is_spared_the_rest_of_its_window(records, run):
+    sub = dead(records, "shop", 60)
+    with transitions.wide_windows():
+        run.start()
+    for id_ in run.waiting(sub)[:41]:
+        records.send(id_, 404)
+    replay = run.wait(0)
+    assert (replay.state, astuple(replay.progress)) == ("PAUSED", (0, 41, 0, 19, 0))
+
+
 @pytest.mark.parametrize("verb", ["pause", "cancel"])
 def test_what_a_stopped_replay_has_not_sent_is_as_it_was(records, run, verb):
     sub = dead(records, "shop", 2)
@@ -183,12 +203,7 @@ def test_what_a_stopped_replay_has_not_sent_is_as_it_was(records, run, verb):
     assert records.value(counted) == figures
     if verb == "cancel":
         assert not records.value("SELECT count(*) FROM webhook_replay_queue")
-        with records.conn.transaction():
-            run.id = replays.redraft_replay(records.conn, run.id, actor=DANA).id
-        run.confirm()
-    else:
-        run.press("resume")
-        run.wait(0)
+    run.go_on(verb)
     assert run.answer(sub) == 4
     assert run.wait(0).state == "DONE"
 
@@ -293,7 +308,8 @@ def test_an_ordered_part_is_handed_over_in_publishing_order(records, run):
     assert records.value("SELECT front_position FROM webhook_replay_parts") is None
 
 
-def test_a_backfill_makes_only_a_window_and_sends_what_it_withdrew_after_a_resume(records, run):
+@pytest.mark.parametrize("verb", ["pause", "cancel"])
+def test_a_backfill_makes_only_a_window_and_what_it_withdraws_is_sent_later(records, run, verb):
     since = read_database_time(records.conn)
     events = [records.value("SELECT webhook_publish('a.b', '{}')") for _ in range(10)]
     fan_out(records.conn)
@@ -302,11 +318,10 @@ def test_a_backfill_makes_only_a_window_and_sends_what_it_withdrew_after_a_resum
         run.id = backfills.draft_backfill(records.conn, sub, since, reason="r", actor=DANA).id
     run.confirm()
     assert len(stored(records)) == FIRST_WINDOW
-    run.press("pause")
+    run.press(verb)
     assert astuple(run.wait(5).progress) == (0, 0, 0, 10, 0)
     assert not records.value("SELECT count(next_attempt_at) FROM webhook_deliveries")
-    run.press("resume")
-    run.wait(0)
+    run.go_on(verb)
     while run.answer(sub):
         pass
     replay = run.wait(0)
