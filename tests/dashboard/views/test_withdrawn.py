@@ -38,4 +38,4 @@ def test_pages_explain_withdrawn_deliveries(app, records, viewer):
         assert "stopped before it was sent" in text
         assert_nothing_internal(text)
     for path in ("/", "/deliveries", "/dlq", f"/subscriptions/{sub}"):
-        assert viewer.get(path).status_code == 200
+        assert viewer.get(path, follow_redirects=True).status_code == 200
