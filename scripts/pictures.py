@@ -30,9 +30,6 @@ def photograph_dashboard(page: Page, login: str, fenced: str) -> None:
     page.screenshot(path=FOLDER / "incident.png")
     page.goto(f"{site}/dlq")
     page.screenshot(path=FOLDER / "dead-letters.png")
-    page.get_by_role("button", name=re.compile(r"Replay \d+")).first.click()
-    page.get_by_role("dialog").get_by_label("Reason").fill("Their server is back")
-    page.screenshot(path=FOLDER / "replay.png", animations="disabled")
 
 
 def photograph_percentiles(page: Page, subscription_id: str) -> None:
@@ -46,6 +43,21 @@ def photograph_percentiles(page: Page, subscription_id: str) -> None:
     page.locator("[data-seg=total] [data-label=p99] a").click()
     page.get_by_test_id("tail").wait_for()
     page.screenshot(path=FOLDER / "tail.png")
+
+
+def photograph_replay(page: Page) -> None:
+    """Send three customers their last hours again, and photograph that replay while it runs."""
+    page.set_viewport_size({"width": 1440, "height": 1000})
+    tenants = "tenant=acme&tenant=1007&tenant=1019"
+    page.goto(urljoin(page.url, f"/replays/new?choose=delivered&from=-1d&{tenants}"))
+    page.get_by_test_id("replay-continue").click()
+    page.get_by_label("Delivered").check()
+    count = page.get_by_test_id("count-delivered").inner_text().replace(",", "")
+    page.get_by_label(f"Type {count} to confirm").fill(count)
+    page.get_by_label("Reason").fill("They restored yesterday's backup")
+    page.get_by_test_id("replay-start").click()
+    page.get_by_text(re.compile(r"^\d{3} of .* to go")).wait_for(timeout=120_000)
+    page.screenshot(path=FOLDER / "replay.png", animations="disabled")
 
 
 def photograph_portal(page: Page, link: str) -> None:
@@ -71,6 +83,7 @@ def main() -> None:
         photograph_percentiles(page, json.loads(orders)["id"])
         link = json.loads(demo.command("tenant", "link", "globex"))["url"]
         photograph_portal(browser.new_page(viewport={"width": 1100, "height": 720}), link)
+        photograph_replay(page)  # last, since it changes the figures
 
 
 if __name__ == "__main__":

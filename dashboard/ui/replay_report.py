@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from http import HTTPStatus
 from typing import Final, NamedTuple
@@ -34,7 +34,12 @@ def describe_replay(replay: Replay) -> str:
     """Return the sentence about a replay's progress."""
     if replay.state == "RUNNING" and "has_worker" not in g:
         g.has_worker = ops.bulk.has_worker(ctx)
-    return replay_progress.describe_progress(replay, has_worker=g.get("has_worker", True))
+    has_worker = g.get("has_worker", True)
+    if is_portal_request() and not has_worker:  # customers are told nothing of workers
+        return replay_progress.describe_progress(
+            replace(replay, seconds_left=None), has_worker=True
+        )
+    return replay_progress.describe_progress(replay, has_worker=has_worker)
 
 
 def replay_look(replay: Replay) -> StateStyle:
@@ -104,7 +109,8 @@ class ReplayReport:
     @cached_property
     def parts(self) -> Sequence[PartRow]:
         """The subscriptions of this page."""
-        parts = ops.bulk.list_replay_parts(ctx, self.replay, limit=self.page * PARTS_PER_PAGE)
+        offset = (self.page - 1) * PARTS_PER_PAGE
+        parts = ops.bulk.list_replay_parts(ctx, self.replay, limit=PARTS_PER_PAGE, offset=offset)
         is_unfinished = self.replay.finished_at is None
         return [
             PartRow(
@@ -112,7 +118,7 @@ class ReplayReport:
                 replay_progress.describe_part(part, self.replay),
                 is_unfinished and bool(part.paused_reason or part.waits_for),
             )
-            for part in parts[(self.page - 1) * PARTS_PER_PAGE :]
+            for part in parts
         ]
 
     @cached_property

@@ -66,10 +66,14 @@ def list_running_actions[BulkActionT: BulkAction](
 
 
 def list_replay_parts(
-    ctx: OperationContext, replay: Replay, *, limit: int = replays.MAX_REPLAY_PARTS_LISTED
+    ctx: OperationContext,
+    replay: Replay,
+    *,
+    limit: int = replays.MAX_REPLAY_PARTS_LISTED,
+    offset: int = 0,
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, those that need attention first."""
-    return replays.list_replay_parts(ctx.conn, replay.id, limit=limit)
+    return replays.list_replay_parts(ctx.conn, replay.id, limit=limit, offset=offset)
 
 
 def summarize_replay_parts(ctx: OperationContext, replay: Replay) -> replays.ReplayPartsSummary:

@@ -21,21 +21,22 @@ from support import factories
 from support.commands import Commands
 from support.receiver import Receiver
 from support.records import Records
-from support.transitions import take_turns
+from support.transitions import deliver_replayed, take_turns
 from support.waiting import eventually
 from support.workers import WorkerThread
 
 
 @pytest.fixture
 def worker(records: Records, db_url: str) -> Iterator[None]:
-    """A worker that does nothing but bulk replays."""
+    """A worker that does nothing but bulk replays, to endpoints that accept everything."""
     records.beat()
     done = threading.Event()
 
     def work() -> None:
         with connect(db_url, role="worker") as conn:
             while not done.wait(0.02):
-                take_turns(conn)
+                is_on_hold = conn.execute("SELECT webhook_held_types() <> '{}'").fetchone()[0]
+                (take_turns if is_on_hold else deliver_replayed)(conn)
 
     thread = threading.Thread(target=work)
     thread.start()
@@ -72,8 +73,8 @@ def test_replay_requeues_only_matching_dead_letters(fencepost: Commands, records
     done = fencepost.run("dlq", "replay", "--subscription", "shop", "--yes", "--reason", "repaired")
     assert "DONE, 5 queued again, 0 skipped, 0 to go" in done.stdout
     assert "5 dead letters match" in done.stderr
-    assert "Queuing again: 5 of 5" in done.stderr
-    assert counts(records) == {"RETRIED": 5, "DLQ": 2}
+    assert "All 5 have arrived." in done.stderr
+    assert counts(records) == {"DELIVERED": 5, "DLQ": 2}
     assert records.value("SELECT reason FROM webhook_replays") == "repaired"
 
 
@@ -287,9 +288,9 @@ def test_replay_skips_dead_letters_that_arrive_after_the_draft(
     )
     records.dead(shop.id, 1)
     with connect(fencepost.db_url or "", role="worker") as conn:
-        take_turns(conn)
+        deliver_replayed(conn)
     running.join()
-    assert counts(records) == {"RETRIED": 2, "DLQ": 1}
+    assert counts(records) == {"DELIVERED": 2, "DLQ": 1}
 
 
 def test_a_replay_mentions_waiting_retries_and_can_include_them(fencepost, records):
@@ -342,6 +343,6 @@ def test_events_on_hold_are_not_reported_as_sent(fencepost, records, command):
     records.subscription("new")
     fencepost.run("hold", "start", "--reason", "wrong totals")
     done = fencepost.run(*command.split(), "--yes")
-    assert "3 queued" in done.stdout
-    assert "sent" not in done.stdout
+    assert "0 of 3 have arrived; the rest waits for the end of a hold." in done.stderr
+    assert "RUNNING" in done.stdout
     assert "all events is on hold" in done.stderr

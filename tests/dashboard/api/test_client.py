@@ -154,6 +154,7 @@ def use_bulk_actions(fencepost: Fencepost, sub: UUID, count: int) -> None:
     assert (draft["state"], draft["eligible"]) == ("DRAFT", count)
     assert replays.start(draft["id"], reason="repaired", confirm=count)["state"] == "RUNNING"
     assert replays.pause(draft["id"])["state"] == "PAUSED"
+    assert replays.wait(draft["id"], timeout=0)["state"] == "PAUSED"
     assert replays.resume(draft["id"])["state"] == "RUNNING"
     with pytest.raises(TimeoutError, match="RUNNING"):
         replays.wait(draft["id"], timeout=0)

@@ -86,8 +86,8 @@ def test_a_replay_runs_from_draft_to_done(
     run_to_the_end(worker_connection, UUID(started["id"]))
     done = api.get(path, role="viewer")
     assert (done["state"], done["requeued"], done["skipped"]) == ("DONE", 5, 0)
-    assert (done["delivered"], done["failed"], done["remaining"]) == (0, 0, 0)
-    assert states(owner, sub) == {"RETRIED": 5}
+    assert (done["delivered"], done["failed"], done["remaining"]) == (5, 0, 0)
+    assert states(owner, sub) == {"DELIVERED": 5}
     assert api.post(f"{path}/cancel", role="operator", status=409)["code"] == "conflict"
     assert [row["id"] for row in api.get("/replays?limit=1")["data"]] == [done["id"]]
     assert actions_on(owner, done["id"]) == [
@@ -113,7 +113,8 @@ def test_draft_reports_ineligible_reasons_subscriptions_and_order(
     api.post(f"/deliveries/{dead[0]}/discard")
     made = draft(api, sub, order="newest_first", rate_per_second=2)
     assert (made["order"], made["not_eligible"]) == ("newest_first", {"discarded": 1})
-    assert made["subscriptions"] == [{"subscription_id": str(sub), "eligible": 4, "requeued": 0}]
+    (part,) = made["subscriptions"]
+    assert (part["subscription_id"], part["eligible"], part["requeued"]) == (str(sub), 4, 0)
     path = f"/replays/{made['id']}"
     assert api.post(f"{path}/start", role="operator")["order"] == "newest_first"
     other = {"order": "oldest_first"}

@@ -14,7 +14,6 @@ from fencepost.models import (
     FencedWrite,
     Replay,
     Subscription,
-    SubscriptionReplayProgress,
     TrailRow,
 )
 from fencepost.shapes import convert
@@ -102,13 +101,11 @@ def test_replay_has_remaining_and_in_flight_counts() -> None:
         not_eligible={"removed": 1}, requeued=5, delivered=2, failed=1, passed_on=1,
         first_failures=[ID], paused_reason=None,
     )  # fmt: skip
-    shown = convert.detailed_replay_json(
-        replay, [SubscriptionReplayProgress(ID, "shop", 8, 5, is_done=False)]
-    )
+    shown = convert.detailed_replay_json(replay, [])
     names = "id state matched eligible requeued delivered failed skipped remaining"
     assert set(names.split()) <= shown.keys()
     assert (shown["remaining"], shown["in_flight"]) == (2, 1)
-    assert shown["subscriptions"] == [{"subscription_id": str(ID), "eligible": 8, "requeued": 5}]
+    assert sum(shown["progress"].values()) == shown["eligible"]
     json.dumps(shown)
 
 

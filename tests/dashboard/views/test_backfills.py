@@ -87,7 +87,7 @@ def test_customers_backfill_sends_a_new_endpoint_exactly_its_missed_events(app, 
     page(client.get(f"{url}/confirm/cancel"))
     records.requeue()
     assert backfilled(records) == missed
-    assert 'replay-requeued">3<' in page(client.get(url))
+    assert 'replay-in-flight">3<' in page(client.get(url))
     assert url in page(client.get("/portal/replays"))
     sent = records.value("SELECT id FROM webhook_deliveries WHERE lane = 1 LIMIT 1")
     assert "had missed this event" in page(client.get(f"/portal/deliveries/{sent}"))

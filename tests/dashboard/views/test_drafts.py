@@ -188,10 +188,10 @@ def test_replay_shows_counts_per_subscription_order_and_estimated_duration(
     assert "<li><bdi>big</bdi>: 40</li><li><bdi>small</bdi>: 2</li>" in page
     assert '<span data-testid="replay-reasons">1 discarded</span>' in page
     for rate, told in (
-        ("", "requeued immediately, sent as fast as receivers respond"), ("20", "about 2 s"),
-        ("0.5", "about 1 min"), ("fast", ""), ("-1", ""),
+        ("", "as fast as it answers"), ("20", "about 2 seconds"), (".5", "about 1 minute"),
+        ("fast", '"replay-estimate"></span>'), ("-1", '"replay-estimate"></span>'),
     ):  # fmt: skip
-        assert f">{told}</span>" in operator.get(f"/_f{url}/estimate?rate={rate}").text
+        assert told in operator.get(f"/_f{url}/estimate?rate={rate}").text
     started = {"reason": "repaired", "confirm": "42", "rate": "0.5", "order": "newest_first"}
     assert post(operator, f"{url}/start", **started).status_code == 303
     assert post(operator, f"{url}/start", **started).status_code == 303
@@ -200,7 +200,7 @@ def test_replay_shows_counts_per_subscription_order_and_estimated_duration(
     page = operator.get(url).text
     assert "newest first" in page
     assert "0.5 per second to each subscription" in page
-    assert '<dd data-testid="replay-left">about 1 min</dd>' in page
+    assert "to go" not in page, "nothing was sent yet, so an estimate has no evidence"
 
 
 def test_replaying_a_delivered_delivery_needs_a_confirmation_checkbox(

@@ -205,10 +205,9 @@ def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
     draft.get_by_test_id("replay-start").click()
     page.wait_for_url("**/replays/*")
     # Nothing is reloaded from here on: the page follows by itself.
-    expect(page.get_by_test_id("replay-state")).to_have_text("Done")
-    delivered = page.get_by_test_id("replay-delivered")
+    delivered = page.get_by_test_id("replay-arrived")
     expect(delivered).to_have_text(shown, timeout=PATIENCE * 1000)
-    expect(page.get_by_test_id("replay-requeued")).to_have_text(shown)
+    expect(page.get_by_test_id("replay-state")).to_have_text("Done")
     expect(page.get_by_test_id("replay-failed")).to_have_text("0")
     expect(page.get_by_test_id("replay-remaining")).to_have_text("0")
 

@@ -43,7 +43,7 @@ def started(records: Records, replay: UUID) -> tuple[int, int]:
 
 
 def numbers(page: Page) -> dict[str, int]:
-    found = page.locator(".numbers b[data-testid]").all()
+    found = page.locator(".tiles [data-testid]").all()
     return {
         str(one.get_attribute("data-testid")).removeprefix("replay-"): int(one.inner_text())
         for one in found
@@ -78,9 +78,9 @@ def test_counts_match_the_database_and_only_drafted_deliveries_are_replayed(
     page.wait_for_url(f"**/replays/{replay}")
     records.requeue()
     page.reload()
-    expect(page.get_by_test_id("replay-state")).to_contain_text("Done")
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Running")
     shown = numbers(page)
-    assert (shown["requeued"], shown["skipped"], shown["remaining"]) == (15, 2, 0)
+    assert (shown["in-flight"], shown["skipped"], shown["remaining"]) == (15, 2, 0)
     replayed = f"SELECT count(*) FROM {TRAIL} WHERE a.state = 'REPLAYED'"
     assert records.value(f"{replayed} AND d.id = ANY(%s)", dead[5:]) == 15
     assert records.value(f"{replayed} AND d.id = ANY(%s)", dead[:5] + late) == 0
@@ -167,7 +167,7 @@ def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
     dialog.get_by_label("Reason").fill("they repaired it")
     dialog.get_by_text("Order and rate").click()
     dialog.get_by_label("Per second").fill("20")
-    expect(dialog.get_by_test_id("replay-estimate")).to_have_text("about 12 s")
+    expect(dialog.get_by_test_id("replay-estimate")).to_contain_text("about 10 seconds")
     dialog.get_by_label("Type 240 to confirm").fill("240")
     dialog.get_by_test_id("replay-start").click()
     page.wait_for_url(f"**/replays/{replay}")
@@ -180,24 +180,27 @@ def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
     page = context.new_page()
     page.goto(f"/replays/{replay}")
     is_live(page)
+    expect(page.get_by_test_id("replay-sentence")).to_contain_text("seconds to go")
+    page.get_by_role("button", name="Pause").dblclick()
+    expect(page.get_by_test_id("replay-state")).to_contain_text("Paused")
+    page.get_by_role("button", name="Resume").dblclick()
     expect(page.get_by_test_id("replay-state")).to_contain_text("Running")
     page.get_by_role("link", name="Cancel…").click()
     expect(page.get_by_role("dialog")).to_contain_text("Stop it")
     told_at = records.value("SELECT fencepost_now()")
-    page.get_by_role("dialog").get_by_role("button", name="Stop it").click()
+    page.get_by_role("dialog").get_by_role("button", name="Stop it").dblclick()
     expect(page.get_by_test_id("replay-state")).to_contain_text("Cancelled")
-    done = records.value(requeued, replay)
     eventually(lambda: records.value(
         "SELECT delivered = requeued FROM webhook_replays WHERE id = %s", replay))  # fmt: skip
-    assert records.value(requeued, replay) == done
+    done = records.value(requeued, replay)
     late = f"{TRAIL} WHERE a.state = 'REPLAYED' AND d.replay_id = %s"
     assert records.value(f"SELECT count(*) FROM {late}", replay) == done
     lasted = records.value(f"SELECT max(a.created_at) FROM {late}", replay) - told_at
     assert lasted.total_seconds() < 2
-    expect(page.get_by_test_id("replay-delivered")).to_have_text(str(done))
+    expect(page.get_by_test_id("replay-arrived")).to_have_text(str(done))
+    expect(page.get_by_test_id("replay-rest")).to_contain_text(f"remaining {240 - done}")
     shown = numbers(page)
-    assert shown["requeued"] + shown["remaining"] == 240
-    assert (shown["requeued"], shown["in-flight"], shown["failed"]) == (done, 0, 0)
+    assert shown == {"arrived": done, "failed": 0, "in-flight": 0, "remaining": 240 - done}
     assert records.value(
         "SELECT count(*) FROM webhook_deliveries WHERE subscription_id = %s"
         " AND current_state = 'DLQ'", sub) == shown["remaining"]  # fmt: skip
@@ -206,7 +209,7 @@ def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
         " WHERE target = %s ORDER BY id", (str(replay),)).fetchall()  # fmt: skip
     who = f"user {page.locator('.account .two').inner_text()}"
     assert acts[1:] == [
-        ("replay.start", who, "they repaired it"),
-        ("replay.cancel", who, "they repaired it"),
+        (f"replay.{verb}", who, "they repaired it")
+        for verb in ("start", "pause", "resume", "cancel")
     ]
     assert acts[0][:2] == ("replay.draft", who)

@@ -160,7 +160,7 @@ def test_the_third_dead_letter_is_replayed_without_a_mouse(site: Site, page: Pag
     page.keyboard.press("Enter")
     page.wait_for_url("**/replays/*")
     records.requeue()
-    expect(page.get_by_test_id("replay-requeued")).to_have_text("1")
+    expect(page.get_by_test_id("replay-in-flight")).to_have_text("1")
     left = records.conn.execute(
         "SELECT id::text FROM webhook_deliveries WHERE subscription_id = %s AND dead_at IS NULL",
         (sub.id,),

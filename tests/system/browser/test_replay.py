@@ -44,7 +44,7 @@ def test_replaying_all_matches_requires_typing_the_exact_count(site: Site, page:
     started = "webhook_replays WHERE state = 'RUNNING' AND filter @> %s::jsonb"
     assert count(site, started, f'{{"sub": ["{sub.id}"]}}') == 1
     records.requeue()  # the worker's part
-    expect(page.get_by_test_id("replay-requeued")).to_have_text("112")
+    expect(page.get_by_test_id("replay-in-flight")).to_have_text("112")
     touched = "webhook_delivery_attempts a JOIN webhook_deliveries d ON d.id = a.delivery_id"
     replayed = f"{touched} WHERE a.state = 'REPLAYED' AND d.subscription_id = %s"
     assert count(site, replayed, sub.id) == 112

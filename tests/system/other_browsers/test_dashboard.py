@@ -88,7 +88,7 @@ def test_dead_letters_are_filtered_and_replayed(user, live, engine):
     user.type("dialog [name=reason]", "they repaired it")
     assert f"sub={subscriptions[name]}" in user.driver.current_url
     user.click("[data-testid=replay-start]")
-    user.sees("[data-testid=replay-delivered]", "3")
+    user.sees("[data-testid=replay-arrived]", "3")
     assert [each.target for each in live.receiver.requests[5:]] == [f"/{name}"] * 3
     user.driver.back()
     user.sees("h1", "Dead letters")
