@@ -55,8 +55,12 @@ def photograph_replay(page: Page) -> None:
     count = page.get_by_test_id("count-delivered").inner_text().replace(",", "")
     page.get_by_label(f"Type {count} to confirm").fill(count)
     page.get_by_label("Reason").fill("They restored yesterday's backup")
+    page.get_by_text("Order and rate").click()
+    page.get_by_label("Rate limit").fill("15")
     page.get_by_test_id("replay-start").click()
-    page.get_by_text(re.compile(r"^\d{3} of .* to go")).wait_for(timeout=120_000)
+    page.get_by_role("heading", name=re.compile(r"^[6-9]\d\d of .* to go")).wait_for(
+        timeout=120_000
+    )
     page.screenshot(path=FOLDER / "replay.png", animations="disabled")
 
 

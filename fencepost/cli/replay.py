@@ -24,6 +24,7 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.replay_progress import describe_part, describe_progress
 from fencepost.errors import ConflictError
 from fencepost.models import Replay, ReplayProgress
+from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.store.sending import bulk
 
@@ -91,6 +92,11 @@ def show(replay_id: UUID, limit: int, *, as_json: bool) -> None:
     with open_session() as db:
         replay = ops.bulk.get_action(db, Replay, replay_id)
         parts = ops.bulk.list_replay_parts(db, replay, limit=limit)
+        tenants = [
+            part.name and get_subscription(db.conn, part.subscription_id, with_removed=True).tenant
+            for part in parts
+        ]
+        tenant_names = read_tenant_names(db.conn, tenants)
         part_count = ops.bulk.summarize_replay_parts(db, replay).count
         causes = ops.bulk.count_replay_failures(db, replay)
         has_worker = ops.bulk.has_worker(db)
@@ -104,7 +110,7 @@ def show(replay_id: UUID, limit: int, *, as_json: bool) -> None:
     counts = dict(zip(_COUNT_NAMES, _counts_of(replay.progress), strict=True))
     print_name_value_lines({**facts, "failure": replay.failure, **counts})
     click.echo()
-    print_table(
+    print_table_with_tenant_column(
         ("subscription", "name", *_COUNT_NAMES, "state"),
         [
             (
@@ -115,6 +121,8 @@ def show(replay_id: UUID, limit: int, *, as_json: bool) -> None:
             )
             for part in parts
         ],
+        tenants,
+        tenant_names,
     )
     if part_count > len(parts):
         print_to_stderr(f"To see all {part_count:,} subscriptions, add --limit {part_count}.")
