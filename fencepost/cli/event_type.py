@@ -9,7 +9,7 @@ import click
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.catalogue import importing
+from fencepost.catalogue import importing, written_json
 from fencepost.catalogue.entries import (
     MAX_SCHEMA_MISMATCHES_COUNTED,
     VALIDATION_MODES,
@@ -154,7 +154,7 @@ def show(name: str, *, as_json: bool) -> None:
     for field, value in (("example", entry.example), ("schema", entry.schema)):
         if value is not None and not as_json:
             click.echo(f"\n{field}")
-            print_json(value)
+            print_json(value, dumps=written_json.dumps)
     if entry.findings and not as_json:
         click.echo()
         rows = [(each.event_id, each.created_at, each.message) for each in entry.findings]

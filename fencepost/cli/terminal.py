@@ -58,10 +58,10 @@ def combine_options[CallableT: Callable[..., Any]](
     return apply_options
 
 
-def print_json(value: object) -> None:
+def print_json(value: object, *, dumps: Callable[..., str] = json.dumps) -> None:
     """Print a value as JSON, escaping non-ASCII characters unless stdout is UTF-8."""
     is_ascii = codecs.lookup(sys.stdout.encoding).name != "utf-8"
-    click.echo(escape_multiline_text(json.dumps(value, ensure_ascii=is_ascii, indent=2)))
+    click.echo(escape_multiline_text(dumps(value, ensure_ascii=is_ascii, indent=2)))
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:

@@ -69,7 +69,14 @@ def _to_json_value(value: object) -> object:
         return dict(value)
     if isinstance(value, tuple):
         return msgspec.to_builtins(list(value))
-    return msgspec.to_builtins(value)
+    return msgspec.to_builtins(value, enc_hook=_to_plain_float)
+
+
+def _to_plain_float(value: object) -> float:
+    """Convert an example's ``WrittenNumber``, since msgspec takes no subclass of float."""
+    if not isinstance(value, float):
+        raise TypeError(f"{type(value).__name__} is not JSON")
+    return float(value)
 
 
 def delivery_json(delivery: models.Delivery) -> shapes.Delivery:

@@ -227,14 +227,16 @@ def test_errors_use_the_forms_words_and_a_rate_may_begin_with_a_point(admin, pos
 
 
 def test_an_import_keeps_its_file_and_an_example_its_numbers(admin, records):
-    file = io.BytesIO(b"event_types: [{name: a.b, example: {total: 10.50, big: [1.0e+3]}}]")
+    file = io.BytesIO(b"event_types: [{name: a.b, example: [{total: 10.50}, 1.0e+3]}]")
     form = Form(admin.get("/event-types/~import"), "/import")
     form = Form(form.send(admin, file=(file, "types.yaml"), dry_run="1"), "/import")
     assert "1 added" in form.send(admin).text
     form = Form(admin.get("/event-types/a.b/~edit"), "/update")
     assert form.send(admin, group="Sales").status_code == 303
     stored = records.value("SELECT example::text FROM webhook_event_types")
-    assert stored == '{"total":10.50,"big":[1.0e+3]}'
+    assert stored == '[{"total":10.50},1.0e+3]'
+    bearer = {"Authorization": f"Bearer {records.token()}"}
+    assert admin.get("/api/v1/event-types/a.b", headers=bearer).json["example"][1] == 1000
     for page in ("/events/new", "/_f/events/example"):
         assert '"total": 10.50' in html.unescape(admin.get(f"{page}?event_type=a.b").text)
 
