@@ -127,10 +127,10 @@ def understand(scope: DeliveryFilter) -> Search:
     rest = _words_besides(words, reference)
     name, named = _find_tenants(rest if reference else words[:-1])
     left_out = _words_besides(rest, name)
-    keyed = _find_keyed(words)
-    if name and not keyed:
+    keyed = _find_keyed(words) if left_out else []
+    if left_out and name and not keyed:
         keyed = [hit for hit in _find_keyed(_words_besides(words, name)) if hit.tenant in named]
-    if left_out and {hit.id for hit in keyed} - {hit.id for hit in exact}:
+    if {hit.id for hit in keyed} - {hit.id for hit in exact}:
         return _as_keys(scope, keyed, reference)
     if not reference:
         return Search(scope)

@@ -59,9 +59,7 @@ CREATE VIEW public_fencepost_tenant.webhook_events AS
     content_type,
     payload_bytes,
         CASE
-            WHEN ((idempotency_key IS NOT NULL) AND (( SELECT true
-               FROM webhook_withheld_events w
-              WHERE (w.event_id = e.id)) IS NULL)) THEN idempotency_key
+            WHEN ((idempotency_key IS NOT NULL) AND (NOT webhook_is_withheld(id))) THEN idempotency_key
             ELSE NULL::text
         END AS idempotency_key,
     ''::text AS node,
@@ -102,9 +100,7 @@ CREATE VIEW public_fencepost_tenant.webhook_payloads AS
  SELECT event_id,
     key_id,
         CASE
-            WHEN (( SELECT true
-               FROM webhook_withheld_events w
-              WHERE (w.event_id = r.event_id)) IS NULL) THEN sealed
+            WHEN (NOT webhook_is_withheld(event_id)) THEN sealed
             ELSE NULL::bytea
         END AS sealed
    FROM webhook_payloads r
@@ -140,9 +136,7 @@ CREATE VIEW public_fencepost_tenant.webhook_references AS
    FROM webhook_references r
   WHERE (( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)) AND (( SELECT true
-           FROM webhook_withheld_events w
-          WHERE (w.event_id = r.event_id)) IS NULL));
+          WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_references TO fencepost_tenant;
 
 
@@ -168,9 +162,7 @@ CREATE VIEW public_fencepost_tenant.webhook_hashed_references AS
    FROM webhook_hashed_references r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)) AND (( SELECT true
-           FROM webhook_withheld_events w
-          WHERE (w.event_id = r.event_id)) IS NULL));
+          WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_hashed_references TO fencepost_tenant;
 
 
@@ -198,9 +190,7 @@ CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
           ORDER BY webhook_reference_hashes.event_id DESC) r
   WHERE (( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)) AND (( SELECT true
-           FROM webhook_withheld_events w
-          WHERE (w.event_id = r.event_id)) IS NULL));
+          WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_hashes TO fencepost_tenant;
 
 

@@ -53,9 +53,7 @@ CREATE VIEW public_fencepost_tenant.webhook_tenant_outbox AS
     event_id,
     tenant,
         CASE
-            WHEN (( SELECT true
-               FROM webhook_withheld_events w
-              WHERE (w.event_id = r.event_id)) IS NULL) THEN payload
+            WHEN (NOT webhook_is_withheld(event_id)) THEN payload
             ELSE NULL::bytea
         END AS payload,
     created_at
@@ -102,9 +100,7 @@ CREATE VIEW public_fencepost_tenant.webhook_outboxes AS
     event_id,
     tenant,
         CASE
-            WHEN (( SELECT true
-               FROM webhook_withheld_events w
-              WHERE (w.event_id = r.event_id)) IS NULL) THEN payload
+            WHEN (NOT webhook_is_withheld(event_id)) THEN payload
             ELSE NULL::bytea
         END AS payload,
     created_at

@@ -936,9 +936,7 @@ CREATE VIEW public_fencepost_tenant.webhook_tenant_idempotency_keys AS
    FROM webhook_tenant_idempotency_keys r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)) AND (( SELECT true
-           FROM webhook_withheld_events w
-          WHERE (w.event_id = r.event_id)) IS NULL));
+          WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
 ALTER TABLE ONLY public_fencepost_tenant.webhook_tenant_idempotency_keys ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenant_idempotency_keys TO fencepost_tenant;
 

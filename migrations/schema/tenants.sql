@@ -219,6 +219,19 @@ $$;
 REVOKE ALL ON FUNCTION fencepost_erased_params(params jsonb) FROM PUBLIC;
 
 
+-- Returns whether an event's content is withheld from the bound tenant. It says nothing of other tenants' events.
+CREATE FUNCTION webhook_is_withheld(event uuid) RETURNS boolean
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN (SELECT true FROM webhook_withheld_events w WHERE w.event_id = event) IS NOT NULL
+           AND ((SELECT e.tenant FROM webhook_events e WHERE e.id = event) <> fencepost_tenant()) IS NOT TRUE;
+END $$;
+REVOKE ALL ON FUNCTION webhook_is_withheld(event uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_is_withheld(event uuid) TO fencepost_tenant;
+
+
 -- Returns when the bound tenant was created, if a removed one had its id. Tenants' views show nothing older.
 CREATE FUNCTION webhook_tenant_since() RETURNS timestamp with time zone
     LANGUAGE plpgsql STABLE SECURITY DEFINER

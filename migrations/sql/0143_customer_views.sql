@@ -8,9 +8,7 @@ SELECT * FROM webhook_unproven_events r WHERE (SELECT true FROM webhook_publishe
 -- No index can serve these conditions, so they leave the choice of a path as it was.
 DO $$
 DECLARE
-    tables CONSTANT text := (current_schemas(false))[2];
-    is_not_withheld CONSTANT text :=
-        format('(SELECT true FROM %I.webhook_withheld_events w WHERE w.event_id = r.event_id) IS NULL', tables);
+    is_not_withheld CONSTANT text := 'NOT webhook_is_withheld(r.event_id)';
     is_not_older CONSTANT text := '(%I < (SELECT webhook_tenant_since())) IS NOT TRUE';
     changed record;
     definition text;

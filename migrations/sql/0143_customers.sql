@@ -46,6 +46,16 @@ SELECT e.id AS event_id
                    LIMIT 1) IS NULL
             ELSE (SELECT true FROM webhook_retracted_events r WHERE r.event_id = e.id) END;
 
+-- Tenants' views call this, and do not name the view, which would be expanded anew for each of their statements.
+CREATE FUNCTION webhook_is_withheld(event uuid) RETURNS boolean
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path FROM CURRENT
+    AS $$
+BEGIN
+    RETURN (SELECT true FROM webhook_withheld_events w WHERE w.event_id = event) IS NOT NULL
+           AND ((SELECT e.tenant FROM webhook_events e WHERE e.id = event) <> fencepost_tenant()) IS NOT TRUE;
+END $$;
+
 -- The guests that logged in to a dashboard of 0.8.0 since revision 0141 are among the newest entries.
 SELECT set_config('fencepost.after_id', (coalesce(max(id), 0) - 10000)::text, true),
        set_config('fencepost.last_id', coalesce(max(id), 0)::text, true)
