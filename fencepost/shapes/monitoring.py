@@ -27,7 +27,15 @@ class Percentiles(TypedDict):
     max_ms: float
 
 
-Period = TypedDict("Period", {"from": Moment, "to": Moment})
+_START = "start of the period used: a whole minute, or a whole hour if it is over a day ago"
+_END = "end of the period used: rounded up likewise, and now at the latest"
+Period = TypedDict(
+    "Period",
+    {
+        "from": Annotated[Moment, Meta(description=_START)],
+        "to": Annotated[Moment, Meta(description=_END)],
+    },
+)
 
 
 class Figures(TypedDict):

@@ -159,11 +159,7 @@ class SearchQuery(OfTenant):
 
 
 class StatsQuery(Range, total=False):
-    """Parameters for statistics. The default period is the last 24 hours.
-
-    The period is widened to whole minutes, or to whole hours where it is over a day old, and ends
-    now at the latest. The response's `from` and `to` name the period that was used.
-    """
+    """Parameters for statistics. The default window is the last 24 hours."""
 
     sub: Annotated[Id, Meta(description="subscription id")]
     tenant: TenantId

@@ -31,17 +31,23 @@ CREATE TABLE webhook_replays (
     first_failures uuid[] DEFAULT '{}'::uuid[] NOT NULL,
     paused_reason text,
     tenant text COLLATE pg_catalog."C",
+    sending bigint DEFAULT 0 NOT NULL,
+    paused_parts integer DEFAULT 0 NOT NULL,
+    waits_for text,
+    seconds_left double precision,
     CONSTRAINT webhook_replays_rate_per_second_check CHECK ((rate_per_second > (0)::double precision)),
     CONSTRAINT webhook_replays_state_check CHECK ((state = ANY (ARRAY['DRAFT'::text, 'RUNNING'::text, 'PAUSED'::text, 'CANCELLED'::text, 'DONE'::text, 'FAILED'::text])))
 );
 ALTER TABLE ONLY webhook_replays
     ADD CONSTRAINT webhook_replays_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_replays_due ON webhook_replays USING btree (id) WHERE (next_batch_at IS NOT NULL);
 CREATE INDEX webhook_replays_of_tenant ON webhook_replays USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_replays_running ON webhook_replays USING btree (id) WHERE (state = 'RUNNING'::text);
+CREATE TRIGGER webhook_replays_follow AFTER UPDATE OF state ON webhook_replays FOR EACH ROW WHEN (((new.state <> old.state) AND (new.state <> 'DONE'::text))) EXECUTE FUNCTION webhook_follow_replay();
 CREATE TRIGGER webhook_replays_tenant BEFORE INSERT ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_replays TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_replays TO fencepost_dashboard;
-GRANT UPDATE (state, requeued, skipped, last_id, failure, next_batch_at, finished_at, delivered, failed, passed_on, recent, first_failures, paused_reason)
+GRANT UPDATE (state, requeued, skipped, last_id, failure, next_batch_at, finished_at, delivered, failed, passed_on, first_failures, paused_reason, sending, paused_parts, waits_for, seconds_left)
     ON TABLE webhook_replays TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -74,7 +80,11 @@ CREATE VIEW public_fencepost_tenant.webhook_replays AS
     recent,
     first_failures,
     paused_reason,
-    tenant
+    tenant,
+    sending,
+    paused_parts,
+    waits_for,
+    seconds_left
    FROM webhook_replays
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
@@ -82,7 +92,9 @@ ALTER TABLE ONLY public_fencepost_tenant.webhook_replays ALTER COLUMN tenant SET
 GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_replays TO fencepost_tenant;
 
 
--- A replay's position and pace for each subscription.
+-- A replay's counters, cursor and pace for each subscription. fencepost/deliveries/replay_pacing.py has the rules.
+--   next_batch_at   when a worker looks at it again; NULL once it is finished
+--   front_position  with front_id, the first place in an ordered subscription's order that it may still hand over
 CREATE TABLE webhook_replay_parts (
     replay_id uuid NOT NULL,
     subscription_id uuid NOT NULL,
@@ -90,7 +102,25 @@ CREATE TABLE webhook_replay_parts (
     requeued bigint DEFAULT 0 NOT NULL,
     last_at timestamp with time zone,
     last_id uuid,
-    next_batch_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone
+    next_batch_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone,
+    skipped bigint DEFAULT 0 NOT NULL,
+    sending bigint DEFAULT 0 NOT NULL,
+    delivered bigint DEFAULT 0 NOT NULL,
+    failed bigint DEFAULT 0 NOT NULL,
+    passed_on bigint DEFAULT 0 NOT NULL,
+    recent boolean[] DEFAULT '{}'::boolean[] NOT NULL,
+    paused_reason text,
+    waits_for text,
+    listed bigint DEFAULT 0 NOT NULL,
+    is_listed boolean DEFAULT false NOT NULL,
+    is_in_order boolean DEFAULT false NOT NULL,
+    front_position bigint DEFAULT 0,
+    front_id uuid DEFAULT '00000000-0000-0000-0000-000000000000'::uuid NOT NULL,
+    successes double precision DEFAULT 0 NOT NULL,
+    pace double precision DEFAULT 0 NOT NULL,
+    measured_seconds double precision DEFAULT 0 NOT NULL,
+    measured_at timestamp with time zone,
+    rate_used_until timestamp with time zone
 )
 WITH (fillfactor='50');
 ALTER TABLE ONLY webhook_replay_parts
@@ -100,7 +130,9 @@ ALTER TABLE ONLY webhook_replay_parts
     ADD CONSTRAINT webhook_replay_parts_replay_id_fkey FOREIGN KEY (replay_id) REFERENCES webhook_replays(id);
 GRANT SELECT ON TABLE webhook_replay_parts TO fencepost_worker;
 GRANT SELECT,INSERT ON TABLE webhook_replay_parts TO fencepost_dashboard;
-GRANT UPDATE (requeued, last_at, last_id, next_batch_at)
+GRANT UPDATE (next_batch_at, recent, paused_reason, waits_for, front_position, front_id, successes, measured_at)
+    ON TABLE webhook_replay_parts TO fencepost_dashboard;
+GRANT UPDATE (requeued, last_at, last_id, next_batch_at, skipped, sending, delivered, failed, passed_on, recent, paused_reason, waits_for, listed, is_listed, is_in_order, front_position, front_id, successes, pace, measured_seconds, measured_at, rate_used_until)
     ON TABLE webhook_replay_parts TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -111,12 +143,147 @@ CREATE VIEW public_fencepost_tenant.webhook_replay_parts AS
     requeued,
     last_at,
     last_id,
-    next_batch_at
+    next_batch_at,
+    skipped,
+    sending,
+    delivered,
+    failed,
+    passed_on,
+    recent,
+    paused_reason,
+    waits_for,
+    listed,
+    is_listed,
+    is_in_order,
+    front_position,
+    front_id,
+    successes,
+    pace,
+    measured_seconds,
+    measured_at,
+    rate_used_until
    FROM webhook_replay_parts
   WHERE ((subscription_id IN ( SELECT webhook_subscriptions.id
            FROM public_fencepost_tenant.webhook_subscriptions)) AND fencepost_owns_replay(replay_id))
   WITH CASCADED CHECK OPTION;
 GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
+GRANT UPDATE (next_batch_at, recent, paused_reason, waits_for, front_position, front_id, successes, measured_at)
+    ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
+
+
+-- The deliveries that a replay has listed, until each has had its attempt. The former_ columns undo a handover.
+CREATE TABLE webhook_replay_queue (
+    replay_id uuid NOT NULL,
+    subscription_id uuid NOT NULL,
+    is_handed_over boolean DEFAULT false NOT NULL,
+    place bigint NOT NULL,
+    delivery_id uuid NOT NULL,
+    event_type text NOT NULL,
+    moved_in xid8 NOT NULL,
+    handed_over_at timestamp with time zone,
+    attempt_count integer,
+    fencing_token bigint,
+    former_state text,
+    former_lane smallint,
+    former_due_at timestamp with time zone,
+    former_first_attempt_at timestamp with time zone,
+    former_dead_at timestamp with time zone,
+    former_dead_reason text,
+    former_discarded_at timestamp with time zone,
+    former_replay_id uuid,
+    former_updated_at timestamp with time zone
+)
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='10000', autovacuum_vacuum_cost_delay='0');
+ALTER TABLE ONLY webhook_replay_queue
+    ADD CONSTRAINT webhook_replay_queue_pkey PRIMARY KEY (replay_id, subscription_id, is_handed_over, place, delivery_id);
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_replay_queue TO fencepost_worker;
+
+
+-- Puts back what the stopped parts of a replay have handed over, and no worker has attempted.
+CREATE FUNCTION webhook_withdraw_unsent(replay uuid) RETURNS void
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    moment CONSTANT timestamptz := fencepost_now();
+BEGIN
+    WITH
+    -- A part's deliveries get five seconds to start, which spares most trails these rows, unless the endpoint fails.
+    -- Then they are all withdrawn together, so that none overtakes an earlier one.
+    stopped AS MATERIALIZED (
+        SELECT p.subscription_id FROM webhook_replays r JOIN webhook_replay_parts p ON p.replay_id = r.id
+         WHERE r.id = replay AND p.sending > 0
+           AND (p.paused_reason IS NOT NULL
+                OR r.state <> 'RUNNING'
+                   AND (SELECT min(q.handed_over_at) FROM webhook_replay_queue q
+                         WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over)
+                       <= moment - interval '5 seconds')
+    ),
+    unsent AS MATERIALIZED (
+        SELECT q.*, d.delivery_row
+          FROM stopped p
+         CROSS JOIN LATERAL (
+               SELECT q.ctid AS queue_row, q.* FROM webhook_replay_queue q
+                WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over OFFSET 0) q
+         CROSS JOIN LATERAL (
+               SELECT d.ctid AS delivery_row FROM webhook_deliveries d
+                WHERE d.id = q.delivery_id
+                  AND d.current_state IN ('ENCRYPTED', 'RETRIED')       -- guard: it waits
+                  AND d.attempt_count = q.attempt_count                 -- guard: not attempted
+                  AND d.replay_id IS NOT DISTINCT FROM replay           -- guard: not taken over
+                  FOR NO KEY UPDATE OF d SKIP LOCKED) d
+         LIMIT (SELECT NULL::int)
+    ),
+    -- With its former moved_in and updated_at, a delivery is unchanged for every draft that counted it.
+    -- One that a backfill made has no former state, and cannot be deleted, so it becomes a dead letter.
+    moved AS (
+        UPDATE webhook_deliveries d
+           SET current_state = coalesce(u.former_state, 'DLQ'), seq = d.seq + 2, lane = coalesce(u.former_lane, d.lane),
+               next_attempt_at = u.former_due_at, first_attempt_at = u.former_first_attempt_at,
+               dead_at = CASE WHEN u.former_state IS NULL THEN moment ELSE u.former_dead_at END,
+               dead_reason = CASE WHEN u.former_state IS NULL THEN 'replay_stopped' ELSE u.former_dead_reason END,
+               discarded_at = u.former_discarded_at, replay_id = u.former_replay_id,
+               moved_in = u.moved_in, updated_at = coalesce(u.former_updated_at, moment)
+          FROM unsent u
+         WHERE d.ctid = u.delivery_row
+        RETURNING d.id, d.subscription_id, d.seq, d.fencing_token, d.current_state, d.dead_reason, d.next_attempt_at,
+                  u.queue_row
+    ),
+    trail AS (
+        INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail, fencing_token, created_at)
+        SELECT m.id, r.*, m.fencing_token, moment
+          FROM moved m
+         CROSS JOIN LATERAL (
+               VALUES (m.seq - 1, 'WITHDRAWN', jsonb_build_object('replay_id', replay)),
+                      (m.seq, m.current_state,
+                       jsonb_strip_nulls(jsonb_build_object(
+                           'restored', true, 'reason', m.dead_reason, 'due_at', m.next_attempt_at)))) r
+    ),
+    put_back AS (
+        UPDATE webhook_replay_queue q SET is_handed_over = false WHERE q.ctid = ANY (ARRAY(SELECT queue_row FROM moved))
+    )
+    -- webhook_note_replayed counts each as passed on, because it no longer names the replay.
+    INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, withdrawn)
+    SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m;
+END $$;
+REVOKE ALL ON FUNCTION webhook_withdraw_unsent(replay uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_withdraw_unsent(replay uuid) TO fencepost_worker;
+
+
+-- Does that when a replay's state changes, and makes it due for a worker's turn.
+CREATE FUNCTION webhook_follow_replay() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    -- This does not wait for a worker, which could send them as it starts.
+    PERFORM webhook_withdraw_unsent(NEW.id);
+    UPDATE webhook_replays SET next_batch_at = '-infinity', waits_for = NULL, seconds_left = NULL WHERE id = NEW.id;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_follow_replay() FROM PUBLIC;
 
 
 -- The replays that have touched each subscription. A tenant sees those of operators too, for its incidents.
@@ -150,7 +317,9 @@ CREATE TABLE webhook_replay_outcomes (
     delivered smallint NOT NULL,
     failed smallint NOT NULL,
     passed_on smallint NOT NULL,
-    is_failure boolean
+    is_failure boolean,
+    subscription_id uuid NOT NULL,
+    withdrawn smallint DEFAULT 0 NOT NULL
 )
 WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', autovacuum_vacuum_cost_delay='0');
 ALTER TABLE ONLY webhook_replay_outcomes
@@ -184,8 +353,8 @@ BEGIN
     IF fencepost_is_replicating() THEN   -- the outcome is replicated too
         RETURN NULL;
     END IF;
-    INSERT INTO webhook_replay_outcomes (replay_id, delivery_id, delivered, failed, passed_on, is_failure)
-    SELECT OLD.replay_id, OLD.id, n.delivered, n.failed, n.passed_on, n.is_failure
+    INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, is_failure)
+    SELECT OLD.replay_id, OLD.subscription_id, OLD.id, n.delivered, n.failed, n.passed_on, n.is_failure
       FROM (SELECT is_ours * ((NEW.current_state = 'DELIVERED')::int - (OLD.current_state = 'DELIVERED')::int) AS delivered,
                    is_ours * ((NEW.current_state = 'DLQ')::int - (OLD.current_state = 'DLQ')::int - filtered) AS failed,
                    CASE WHEN is_ours = 0 THEN (OLD.next_attempt_at IS NOT NULL)::int ELSE filtered END AS passed_on,
