@@ -111,7 +111,8 @@ def test_subscriptions_tenant_cannot_be_changed_once_set(admin, post, records):
     sub = records.subscription()
     path, fields = f"/subscriptions/{sub.id}", {"name": "n", "url": sub.endpoint_masked}
     for tenant, status in ((" ", 422), ("acme", 303), ("globex", 422), ("", 303)):
-        assert post(admin, f"{path}/update", **fields, tenant=tenant).status_code == status
+        answer = post(admin, f"{path}/update", **fields, tenant=tenant, new_tenant=tenant)
+        assert answer.status_code == status
     assert part(admin.get(f"{path}/edit").text, "fixed-tenant") == "acme"
 
 
