@@ -484,7 +484,7 @@ moved AS (
               CASE WHEN p.resumed_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type) THEN 'paused'
                    WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for
                    -- A short rest defers nothing.
-                   WHEN p.waited_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type)
+                   WHEN d.next_attempt_at < p.now - interval '0.5 seconds' AND NOT fencepost_is_test(d.event_type)
                         AND (SELECT i.rests_until FROM webhook_incidents i
                               WHERE i.subscription_id = d.subscription_id AND i.closed_at IS NULL) >= d.next_attempt_at
                    THEN 'endpoint'

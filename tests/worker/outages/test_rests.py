@@ -56,8 +56,7 @@ def test_a_wait_for_a_short_rest_is_not_blamed_on_the_concurrency_limit(receiver
         " JOIN webhook_deliveries d ON d.id = a.delivery_id"
         " WHERE a.state = 'LEASED' AND d.attempt_count = 1"
     )
-    assert "endpoint" in reasons
-    assert "slot" not in reasons
+    assert set(reasons) == {"endpoint"}
 
 
 def test_neither_a_passed_test_nor_a_request_from_before_ends_a_rest(receivers):
