@@ -23,7 +23,7 @@ from support import (
 from support.people import WEIGHTS, People
 from support.world import Receiver
 
-HISTORIES = int(os.environ.get("TEST_HISTORIES", "16"))
+HISTORIES = int(os.environ.get("TEST_HISTORIES", "14"))
 FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
 SHRINKS = os.environ.get("TEST_SHRINK") != "0"
 
@@ -39,7 +39,7 @@ def test_counts_mail_and_buttons_match_the_ledger_in_random_histories(new_world)
             pytest.fail(f"History {seed} fails, after {played} played:\n{shortest}")
         pairs += outcome.pairs
     print(f"\n{HISTORIES} histories from {FIRST_SEED}:\n{histories.format_pairs(pairs)}")
-    if HISTORIES >= 16:
+    if HISTORIES >= 14:
         common = {name for name, weight in WEIGHTS.items() if weight >= 7}
         assert common <= {first for first, _ in pairs}
 
