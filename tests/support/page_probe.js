@@ -311,10 +311,9 @@ window.probe = (() => {
     for (const type of ["input", "change"]) field.dispatchEvent(new Event(type, { bubbles: true }));
   }
 
-  const oneOf = (items, share) => items[Math.floor(share * items.length)];
-
   function chooseOption(number, share) {
-    const option = oneOf(all("option:not(:checked, :disabled)", elementOf(number)), share);
+    const others = all("option:not(:checked, :disabled)", elementOf(number));
+    const option = others[Math.floor(share * others.length)];
     if (option) enter(elementOf(number), option.value);
     return option?.text;
   }
@@ -346,12 +345,14 @@ window.probe = (() => {
       .map((field) => `${field.name}=${valueOf(field)}`);
 
   const EDIT_FORM = "main form:has([name=was]:not([value='']))";
+  const switches = () =>
+    all(`${EDIT_FORM} [type=checkbox][name]`).filter((box) => box.form.elements[box.name] === box);
 
-  function toggleAndSave(share) {
-    const box = oneOf(all(`${EDIT_FORM} [type=checkbox][name]:not([value])`), share);
-    if (box) box.checked = !box.checked;
-    all(EDIT_FORM)[0].requestSubmit();
-    return box?.name;
+  function toggleAndSave() {
+    const [box] = switches();
+    box.checked = !box.checked;
+    box.form.requestSubmit();
+    return box.name;
   }
 
   /* ---- a Sight of page_tab.py ---- */
@@ -372,7 +373,7 @@ window.probe = (() => {
       error: squeeze(all(ERRORS).reduce((text, each) => text + each.textContent, "")),
       has_dialog: has("dialog[open]"),
       has_form: all(KINDS.form, inFront()).some(isUsable),
-      is_editing: has(EDIT_FORM),
+      is_editing: switches().length > 0,
       has_open_row: has("tr[aria-current]"),
       panel_links: all("#panel:not([hidden]) a[href]").map((link) => link.pathname ?? ""),
       lines: read(),

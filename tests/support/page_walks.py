@@ -216,12 +216,13 @@ class _Walker:
 
     def _return_after_a_colleague(self):
         """Leave a form, and come back after somebody else has saved it with another choice."""
-        share, fresh, url = self._rng.random(), self._visitor.fresh, self._sight.url
+        fresh, url = self._visitor.fresh, self._sight.url
 
         def toggle():
             fresh.load(url)
-            name = fresh.call("toggleAndSave", share)
-            fresh.settle()
+            name = fresh.call("toggleAndSave")
+            if not fresh.look().is_redirected:
+                raise FaultError(f"The form cannot be saved with only {name} changed.")
             self._fresh_loads.clear()
             return name
 
