@@ -128,7 +128,9 @@ def test_request_without_a_usable_htmx_target_gets_the_full_page(
 def regions_of(client: FlaskClient, paths: list[str]) -> list[str]:
     """Return the URLs of all regions on these pages."""
     told = "".join(client.get(path).text for path in paths)
-    return sorted(set(re.findall(r'hx-get="(/_f/[^"]*)"(?! hx-trigger="intersect)', told)))
+    return sorted(
+        set(re.findall(r'hx-get="(/_f/[^"]*)"(?! hx-trigger="(?:intersect|input))', told))
+    )
 
 
 @pytest.mark.slow

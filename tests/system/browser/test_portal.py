@@ -206,14 +206,12 @@ def test_logging_out_of_the_application_takes_the_payload_off_the_screen(
 ):
     page, records = strict_page, sender.records
     page.allow(["401", "Unauthorized", "Error"])
-    (delivery,) = records.dead(records.subscription("shown", tenant="acme").id, 1)
-    records.give_payload(delivery, b'{"total": 7}')
-    event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", delivery)
-    frame = embedded(page, f"{origin}/acme/webhooks")
+    event = records.value("SELECT webhook_publish('note.shown', '{}', tenant => 'globex')")
+    frame = embedded(page, f"{origin}/globex/webhooks")
     frame.goto(frame.url.replace("subscriptions", f"events/{event}"))
     expect(frame.get_by_test_id("payload")).to_be_visible()
     page.route(f"{origin}/**", lambda route: route.fulfill(status=401))
-    end_sessions(records, "acme")
+    end_sessions(records, "globex")
     expect(frame.get_by_role("heading", name="You are logged out")).to_be_visible(timeout=20_000)
 
 
