@@ -1,6 +1,6 @@
 ALTER TABLE webhook_subscriptions DROP needs_revision;
 ALTER TABLE webhook_tenants DROP node, DROP former_nodes;
-ALTER TABLE webhook_replays DROP nodes;
+ALTER TABLE webhook_replays DROP nodes, DROP recent;
 ALTER TABLE webhook_replay_parts DROP fraction;
 ALTER TABLE webhook_discards DROP nodes;
 ALTER TABLE webhook_environment DROP is_open;

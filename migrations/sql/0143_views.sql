@@ -14,6 +14,7 @@ BEGIN
         SELECT * FROM (VALUES
             ('webhook_subscriptions', 'needs_revision', own),
             ('webhook_replays', 'nodes', own),
+            ('webhook_replays', 'recent', own),
             ('webhook_discards', 'nodes', own),
             ('webhook_replay_parts', 'fraction',
              'subscription_id IN (SELECT id FROM webhook_subscriptions) AND fencepost_owns_replay(replay_id) WITH CHECK OPTION'),

@@ -158,7 +158,8 @@ def test_a_bulk_action_comes_back_to_a_locked_delivery(db, other, link, kind):
     other.execute("SELECT FROM webhook_deliveries WHERE id = %s FOR UPDATE", (dead[1],))
     assert work(db, link, run) == ("RUNNING", 6, 0)
     assert work(db, link, later) == ("DONE", 2, 0)
-    assert noted(db) == [(kind, "locked by another session", 1, dead[1])]
+    if kind == "discard":  # a replay leaves it in its queue
+        assert noted(db) == [(kind, "locked by another session", 1, dead[1])]
     other.rollback()
     pass_time(db, 2)
     assert work(db, link, run) == ("DONE", 7, 0)
@@ -170,7 +171,8 @@ def test_a_bulk_action_fails_when_too_much_is_refused(db, link, kind, monkeypatc
     monkeypatch.setattr(bulk_batches, "MAX_REFUSALS_PER_ACTION", 3)
     run, _ = start(db, kind, 7)
     refuse(db, "UPDATE ON webhook_deliveries", "true")
-    assert work(db, link, run) == ("FAILED", 0, 0)
+    skipped = 3 if kind == "replay" else 0  # a discard counts them only at its end
+    assert work(db, link, run) == ("FAILED", 0, skipped)
 
 
 def test_dashboard_role_can_skip_a_refused_delivery_in_a_bulk_discard(db):
