@@ -277,7 +277,7 @@ FAULTS: Final = read("""
 46 a bulk replay is started twice, and its page closed | in a browser
   system/browser/bulk_replay: two concurrent starts run the replay once
   system/browser/bulk_replay: replay continues with its page closed and stops when cancelled
-59 a replay meets a slow or a still broken endpoint | answers after six seconds; 422 for all
+59 a replay meets a slow or a still broken endpoint | answers that take seconds; 422 for all
   system/simulation/replays: replays with default options are paused resumed and cancelled
   system/simulation/replays: a replays broken and slow endpoints hold up no other
 

@@ -497,7 +497,7 @@ class People:
         self.world.tick()
 
     @action(0)
-    def replay_and_stop(self, endpoint, rng, verb=None):
+    def replay_and_stop(self, endpoint, rng, verb=None, seconds=None):
         """Replay more than a slow receiver takes in ten seconds, and think again."""
         world = self.world
         if self.ledger.is_held(endpoint) or endpoint.tenant in self.ledger.removed_tenants:
@@ -508,7 +508,7 @@ class People:
         world.receivers[endpoint] = Receiver()
         replay = self.replay_all() if rng.random() < 0.3 else self._replay_dead(endpoint, rng)
         self.publish(endpoint, rng, 1)
-        world.send_slowly(rng.choice([1, 3, 8]), endpoint)
+        world.send_slowly(seconds or rng.choice([1, 3, 8]), endpoint)
         told = f"The operator replays {endpoint.name}'s rejected events to a slow receiver."
         if replay in world.replays.open:
             told += f" {self._stop_replay(replay, verb or rng.choice(STOPS), endpoint, rng)}"

@@ -35,7 +35,6 @@ SETTINGS = {
     "alert_emails": OPERATORS_ADDRESS,
     "retention_days": RETENTION.days,
 }
-SLOW_ANSWER = timedelta(seconds=6)
 TICK_SECONDS = 21
 """Long enough for every job of a worker that people wait for to be due again."""
 _MARKS = (70, 11 * 60, 17 * 60, 3 * 3600, 25 * 3600, 97 * 3600)
@@ -209,6 +208,7 @@ class World(BaseWorld):
         self.replays = Replays(self.ledger)
         self.judge = Judge(self.ledger, self)
         self.receivers = {}
+        self.slow_answer = timedelta(seconds=6)
         self._unsendable_since = {}
         self._seen_requests = 0
         self._seen_replays = set()
@@ -308,7 +308,7 @@ class World(BaseWorld):
         for lease, (request, _) in worker.transport.open.items():
             if lease not in self._slow_answers:
                 is_slow = self._endpoint_of(request) is slow
-                ends_at = self.ledger.now + is_slow * SLOW_ANSWER
+                ends_at = self.ledger.now + is_slow * self.slow_answer
                 self._slow_answers[lease] = ends_at, worker, request, self.receive(request)
                 is_any_quick |= not is_slow
         return is_any_quick

@@ -1,6 +1,7 @@
 """People replay with the default options, and the receivers' record judges the promises."""
 
 import random
+from datetime import timedelta
 
 import pytest
 
@@ -14,11 +15,12 @@ pytestmark = pytest.mark.slow
 def test_replays_with_default_options_are_paused_resumed_and_cancelled(new_world):
     rng = random.Random(0)
     with new_world() as world:
+        world.slow_answer = timedelta(seconds=14)  # so what waits behind it must be taken back
         people = People(world)
         for slot, kind in enumerate(("plain", "limited", "ordered")):
             people.add_endpoint(slot, kind)
         for shop, verb in zip(people.slots.values(), ("pause", "cancel", "pause"), strict=True):
-            people.replay_and_stop(shop, rng, verb)
+            people.replay_and_stop(shop, rng, verb, seconds=2)
             world.tick()
             assert world.ledger.at(shop, "dead")
         while people.resume_replay(None, rng):
