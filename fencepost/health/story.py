@@ -125,8 +125,8 @@ class IncidentReport:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether a replay is still putting deliveries back in the queue."""
-        return any(replay.state == "RUNNING" for replay in self.replays)
+        """Whether a replay is still sending, and has paused itself for no endpoint."""
+        return any(replay.state == "RUNNING" and not replay.paused_parts for replay in self.replays)
 
     @property
     def is_endpoint_answering(self) -> bool:
@@ -458,7 +458,8 @@ class _IncidentTimelineBuilder:
 def _describe_replay_problem(replay: Replay) -> str | None:
     if replay.paused_reason:
         return f"It paused itself: {replay.paused_reason}."
-    return f"{replay.failed:,} failed again." if replay.failed else None
+    failed = replay.progress.failed_again
+    return f"{failed:,} failed again." if failed else None
 
 
 def _format_as_sentence(text: str | None) -> str | None:
