@@ -179,7 +179,10 @@ def _read_rows(
         )
     if similar:
         scope = narrow_to_events(scope, similar)
-    fetch = partial(ops.deliveries.list_delivery_page, ctx, limit=limit, **place)
+
+    def fetch(narrowed: DeliveryFilter) -> Page[Delivery]:
+        return ops.deliveries.list_delivery_page(ctx, narrowed, limit=limit, **place)
+
     is_backwards = bool(place["before"] or place["is_from_end"])
     page, found = fetch_or_look_up(scope, fetch, limit, is_backwards=is_backwards)
     if found and found.is_whole:

@@ -316,7 +316,6 @@ def _explain_encryption_key_wait(timeline: Timeline, last: TrailRow) -> str:
 
 def _why_not_claimed(context: SendingConditions) -> str:
     """Guess why a due delivery is waiting. The real reason is recorded only when it is claimed."""
-    subscription = context.subscription
     if not context.workers:
         return _describe_worker_absence(context)
     if context.trouble is not None:
@@ -331,6 +330,11 @@ def _why_not_claimed(context: SendingConditions) -> str:
             f"{format_timestamp(slowdown.since)}, because of {slowdown.status or slowdown.error}."
             f"{context.backlog}"
         )
+    return _describe_next_claim(context)
+
+
+def _describe_next_claim(context: SendingConditions) -> str:
+    subscription = context.subscription
     limits = {
         "subscription": format_sending_limits(
             subscription.rate_limit_per_second, subscription.max_in_flight

@@ -334,7 +334,7 @@ def _audit_failed_login(conn: Connection[Any], user: User | None, *, by: str, re
     An unknown name is not stored, because it may be a password in the wrong field.
     """
     target = str(user.id) if user else "-"
-    recent = fetch_value(conn, _SQL.count_audited_login_failures, {"target": target})
+    recent = fetch_value(conn, _SQL.count_audited_login_failures, {"target": target}) or 0
     if recent < MAX_FAILED_LOGINS_AUDITED_PER_HOUR:
         write_audit_entry(
             conn,
