@@ -9,7 +9,7 @@ from playwright.sync_api import Error
 
 from support.waiting import LIMIT
 
-PROBE = Path(__file__).with_name("page_probe.js")
+PROBE = Path(__file__).with_name("page_probe.js").read_text("utf-8")
 _PAGE_WAS_LEFT = ("context was destroyed", "navigat", "AbortError")
 
 

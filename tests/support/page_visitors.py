@@ -74,7 +74,7 @@ class Visitors:
             timezone_id=zone,
         )
         context.set_default_timeout(60_000)
-        context.add_init_script(path=PROBE)
+        context.add_init_script(PROBE)
         tab = Tab(context)
         if in_portal:
             tab.page.goto(
