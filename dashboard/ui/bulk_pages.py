@@ -162,7 +162,7 @@ def _start_chosen[BulkActionT: BulkAction](
     reason: str | None,
     read_terms: Callable[[BulkActionT, int], Mapping[str, Any]],
 ) -> None:
-    """Check the number, the terms and the tenant's limit first, so that a refusal starts none."""
+    """Check the confirmed number, and start the drafts."""
     confirmed = parse_typed_delivery_count(request.form.get("confirm", ""))
     total = sum(ops.bulk.count_to_confirm(ctx, each) for each in choice.chosen)
     if choice.by_kind and not total:
@@ -171,22 +171,17 @@ def _start_chosen[BulkActionT: BulkAction](
         require_typed_count_if_large(total, confirmed)
     if choice.by_kind and confirmed != total:
         raise InvalidInputError("confirm", f"You have now chosen {total:,}. Confirm that number.")
-    terms = [read_terms(each, total) for each in choice.chosen]
-    if (planned := sum(each.state == "DRAFT" for each in choice.chosen)) > 1:
-        with ctx.transaction() as conn:
-            ctx.check_replay_limit(conn, planned=planned)
-    for number, each in enumerate(choice.chosen):
-        ops.bulk.start_drafted_action(
-            ctx,
-            type(each),
-            each.id,
-            asked={"reason": reason},
-            timeout=SLOW_QUERY_TIMEOUT,
-            is_follow_up=number > 0,
-            reason=reason,
-            confirm=each.eligible if confirmed == total else confirmed,
-            **terms[number],
-        )
+    terms = {
+        each.id: {
+            "reason": reason,
+            "confirm": each.eligible if confirmed == total else confirmed,
+            **read_terms(each, total),
+        }
+        for each in choice.chosen
+    }
+    ops.bulk.start_drafts_together(
+        ctx, type(choice.chosen[0]), terms, asked={"reason": reason}, timeout=SLOW_QUERY_TIMEOUT
+    )
 
 
 def render_cancel_confirmation(kind: type[BulkAction], id_: str) -> Response:

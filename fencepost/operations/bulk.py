@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
@@ -274,19 +274,36 @@ def start_drafted_action[BulkActionT: BulkAction](
 
     The tenant's replay limit does not stop a follow-up, whose request has passed it already.
     """
-    start: Callable[..., Any] = partial(bulk.start_action, kind=kind, id_=id_, **terms)
+    (started,) = start_drafts_together(
+        ctx, kind, {id_: terms}, asked=asked, timeout=timeout, is_follow_up=is_follow_up
+    )
+    return started
+
+
+def start_drafts_together[BulkActionT: BulkAction](
+    ctx: OperationContext,
+    kind: type[BulkActionT],
+    terms_by_id: Mapping[UUID, Mapping[str, Any]],
+    *,
+    asked: Mapping[str, object],
+    timeout: str | None = None,
+    is_follow_up: bool = False,
+) -> list[BulkActionT]:
+    """Start all of these drafts or none, so that an ordered subscription gets them in one order."""
+    start: Callable[..., Any] = partial(bulk.start_action, kind=kind)
     if kind is Replay:
-        _refuse_discarded_to_customer(ctx, id_)
-        start = partial(replays.start_replay, replay_id=id_, **terms)
+        for id_ in terms_by_id:
+            _refuse_discarded_to_customer(ctx, id_)
+        start = replays.start_replay
     audited = ctx.audited_transaction(
         f"{kind.thing}.start",
-        id_,
+        next(iter(terms_by_id)),
         request_params=asked,
         timeout=timeout,
         is_limited=not is_follow_up,
     )
     with audited as (conn, actor):
-        return cast("BulkActionT", start(conn, actor=actor))
+        return [start(conn, id_=id_, actor=actor, **terms) for id_, terms in terms_by_id.items()]
 
 
 def start_own_draft[BulkActionT: BulkAction](

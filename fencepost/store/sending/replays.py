@@ -157,7 +157,7 @@ def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPart
 
 def start_replay(
     conn: Connection[Any],
-    replay_id: UUID,
+    id_: UUID,
     *,
     actor: str,
     reason: str | None = None,
@@ -167,12 +167,12 @@ def start_replay(
     is_unlimited: bool = False,
 ) -> Replay:
     """Start a drafted replay, optionally with another order, another rate or no rate limit."""
-    if newest_first and bulk.get_bulk_action(conn, Replay, replay_id).is_backfill:
+    if newest_first and bulk.get_bulk_action(conn, Replay, id_).is_backfill:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return bulk.start_action(
         conn,
         Replay,
-        replay_id,
+        id_,
         actor=actor,
         reason=reason,
         confirm=confirm,
