@@ -101,7 +101,8 @@ def _build_cells(report: IncidentReport, group: _Group, suffix: str) -> Mapping[
     cells = {}
     for place, count in counts.items():
         url = None
-        if group.fields and (scope := incidents.place_filter(report, place)):
+        if group.fields:
+            scope = incidents.place_filter(report, place)
             url = incidents.delivery_list_url(replace(scope, **group.fields))
         cells[incidents.label_place(place)] = Cell(f"{count:,}{suffix}", url)
     return cells

@@ -23,7 +23,7 @@ from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import DOUBT_BY_WHOSE, Whose, reason_for_code
-from fencepost.deliveries.states import UNFINISHED, WAITING
+from fencepost.deliveries.states import WAITING
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
@@ -39,10 +39,8 @@ from fencepost.health.story import (
     IncidentTimelineEntryKind,
     build_incident_timeline,
 )
-from fencepost.operations.incidents import own_dead_letters
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
-from fencepost.text import capitalize_first
 
 _BADGES_BY_STAGE: Final[Mapping[IncidentStage, StateStyle]] = {
     IncidentStage.FAILING: StateStyle("Open", "bad", "failing"),
@@ -153,9 +151,9 @@ def account_figures(report: IncidentReport) -> list[AccountFigure]:
     """Return the total of an incident's account, and the count of each place that matters."""
     account = report.account
     touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
-    # No list has the events that passed the endpoint by too, or leaves out what is apart.
-    everything = DeliveryFilter(incident=report.incident.id)
-    url = None if account.passed_by or account.apart else delivery_list_url(everything)
+    # No list has the events that passed the endpoint by too.
+    everything = DeliveryFilter(incident=report.incident.id, part="own" if account.apart else None)
+    url = None if account.passed_by else delivery_list_url(everything)
     figures = [AccountFigure("touched", "Events affected", touched, url)]
     for place in _LABEL_BY_PLACE:
         count = account.count_in(place)
@@ -173,7 +171,7 @@ def label_place(place: Place) -> str:
     return portal_or_dashboard_noun(_LABEL_BY_PLACE[place])
 
 
-def _place_url(report: IncidentReport, place: Place) -> str | None:
+def _place_url(report: IncidentReport, place: Place) -> str:
     account = report.account
     sub = report.subscription
     if place is Place.PASSED_BY:
@@ -186,38 +184,24 @@ def _place_url(report: IncidentReport, place: Place) -> str | None:
         if is_portal_request():
             return url_for("events.index", passed_by=sub.id, **period)
         return url_for("deliveries.index", sub=sub.id, unsent=1, picked=NOTHING_PICKED, **period)
-    scope = place_filter(report, place)
-    return delivery_list_url(scope) if scope else None
+    return delivery_list_url(place_filter(report, place))
 
 
-def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter | None:
-    """Return the filter that lists the deliveries in one place of an account, if one does."""
-    scope = _place_filter_with_apart(report, place)
-    if not any(each.count_in(place) for each in report.account.apart):
-        return scope
-    if place in {Place.WAITING, Place.PAUSED}:
-        own = replace(scope, since=report.account.oldest_at, until=report.incident.over_at)
-        return own if report.account.count_in(place) else None
-    # What is erased may still wait, and the portal's "failed" is never cancelled.
-    if place is Place.ERASED or (place is Place.DISCARDED and is_portal_request()):
-        return None
-    return own_dead_letters(scope, report.incident)
+def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
+    """Return the filter that lists the deliveries in one place of an account."""
+    if any(each.count_in(place) for each in report.account.apart):
+        return DeliveryFilter(incident=report.incident.id, account=place, part="own")
+    return _place_filter_with_apart(report, place)
 
 
 def link_what_is_apart(report: IncidentReport) -> list[tuple[str, str]]:
     """Return the words and the URL for each kind of what the endpoint lacks besides."""
-    incident = report.incident
-    of_sub = DeliveryFilter(sub=(report.subscription.id,))
-    own_since = min(incident.began_at, report.account.oldest_at or incident.began_at)
-    scopes = {
-        "older": narrow_to_dead_letters(replace(of_sub, until=incident.began_at)),
-        "later": narrow_to_dead_letters(replace(of_sub, since=incident.over_at)),
-        "retried": replace(of_sub, state=tuple(sorted(UNFINISHED)), until=own_since),
-        "newer": replace(of_sub, state=tuple(sorted(UNFINISHED)), since=incident.over_at),
-    }
+    of_incident = DeliveryFilter(incident=report.incident.id)
+    dead = narrow_to_dead_letters(of_incident)
+    scopes = {"older": dead, "later": dead, "retried": of_incident, "newer": of_incident}
     noun = "event" if is_portal_request() else "dead letter"
     return [
-        (words, delivery_list_url(scope))
+        (words, delivery_list_url(replace(scope, part=kind)))
         for kind, scope in scopes.items()
         if (words := report.account.apart_in_words(noun, [kind], presentation.viewer_time_zone()))
     ]
@@ -361,7 +345,8 @@ def _suggest_endpoint_fix(report: IncidentReport) -> str:
     reason = reason_for_code(incident.cause)
     is_alone = incident.whose in {Whose.THEIRS, Whose.UNKNOWN}
     advice = f": {reason.advice_for_operator}" if is_alone else ""
-    sentences = (capitalize_first(reason.detail) + advice, DOUBT_BY_WHOSE.get(incident.whose))
+    cause = presentation.error_class_label(incident.cause)
+    sentences = (cause + advice, DOUBT_BY_WHOSE.get(incident.whose))
     return " ".join(f"{each}." for each in sentences if each)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, get_args
 from uuid import UUID
 
 from fencepost.deliveries.pagination import KeysetPosition
-from fencepost.deliveries.places import DELIVERY_PLACES, Place
+from fencepost.deliveries.places import ACCOUNT_PARTS, DELIVERY_PLACES, Place
 from fencepost.deliveries.states import Phase, State
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.errors import InvalidInputError
@@ -86,6 +86,7 @@ class DeliveryFilter:
     replay: UUID | None = None
     incident: UUID | None = None
     account: Place | None = None
+    part: str | None = None
     worker: str | None = None
     fenced: bool | None = None
     discarded: bool | None = None
@@ -647,6 +648,14 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "PLACE",
             "in the account as",
             "its place in its endpoint's account, such as held or erased",
+            is_in_portal=True,
+        ),
+        FilterParameter(
+            "part",
+            partial(_parse_choice, ACCOUNT_PARTS),
+            "PART",
+            "part of the incident",
+            "with incident: own, or from other times: older, later, retried or newer",
             is_in_portal=True,
         ),
         FilterParameter(

@@ -19,3 +19,6 @@ class Place(StrEnum):
 
 DELIVERY_PLACES: Final = tuple(place for place in Place if place is not Place.PASSED_BY)
 """An event that passed an endpoint by has no delivery for it."""
+
+ACCOUNT_PARTS: Final = ("own", "older", "later", "retried", "newer")
+"""An incident's own deliveries, and the kinds that its account names apart."""

@@ -8,13 +8,13 @@ from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime, tzinfo
 from typing import Final, NamedTuple
 
-from fencepost.deliveries.places import Place
+from fencepost.deliveries.places import ACCOUNT_PARTS, Place
 from fencepost.text import format_count_with_noun, format_duration
 
 MAX_COUNTED: Final = 100_000
 """The cap on each count. A higher count means "more than this"."""
 _WORDS_IF_WAITING: Final = {"retried": "older event", "newer": "later event"}
-_KINDS_APART: Final = ("older", "later", *_WORDS_IF_WAITING)
+_KINDS_APART: Final = ACCOUNT_PARTS[1:]
 
 
 class GivenUp(NamedTuple):

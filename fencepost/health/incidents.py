@@ -297,7 +297,7 @@ class Incident:
 
     @property
     def over_at(self) -> datetime | None:
-        """After this time, what dies is another trouble's loss."""
+        """After this time, a new delivery belongs to another trouble."""
         return self.recovered_at and self.closed_at
 
     @property

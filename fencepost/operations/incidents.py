@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
@@ -210,15 +210,9 @@ class _Sending:
         scope = DeliveryFilter(sub=(self._sub.id,), until=until)
         # Beyond the cap of the count, older deliveries may be missing.
         since = self._sub.created_at if account.is_lower_bound else account.oldest_at
-        incident = self._report.incident
-        kinds_apart = {each.kind for each in account.apart if each.missing}
-        since = max(since, incident.began_at) if kinds_apart else since
-        terms: dict[str, Any] = {"failed_since": since}
-        if "later" in kinds_apart:  # only a filter of dead letters can end before them
-            scope, terms = own_dead_letters(replace(scope, discarded=False), incident), {}
-        elif "newer" in kinds_apart:
-            scope = replace(scope, until=incident.over_at)
-        draft = bulk.draft_replay(self._ctx, scope, reason=self._reason, **terms)
+        if account.apart:
+            scope = _narrow_to_own(scope, self._report.incident)
+        draft = bulk.draft_replay(self._ctx, scope, reason=self._reason, failed_since=since)
         if draft.eligible:
             self.replay = bulk.start_own_draft(self._ctx, draft)
 
@@ -254,12 +248,13 @@ def discard_missing_events(
     require_no_more_than_shown(shown, account.stranded, account)
     scopes = []
     if account.dead or account.to_close:
-        dead = DeliveryFilter(state=(State.DLQ,), discarded=False, until=until)
-        scopes.append(dead if with_apart else own_dead_letters(dead, report.incident))
+        scopes.append(DeliveryFilter(state=(State.DLQ,), discarded=False, until=until))
     if account.erased_waiting:
         scopes.append(
             DeliveryFilter(state=tuple(sorted(WAITING)), account=Place.ERASED, until=until)
         )
+    if not with_apart:
+        scopes = [_narrow_to_own(scope, report.incident) for scope in scopes]
     reason = f"given up in incident {id_}"
     drafts = [
         bulk.draft_discard(ctx, replace(scope, sub=(sub.id,)), reason=reason) for scope in scopes
@@ -271,11 +266,8 @@ def discard_missing_events(
     return DiscardedMissingEvents(discards, account.to_fetch)
 
 
-def own_dead_letters(scope: DeliveryFilter, incident: Incident) -> DeliveryFilter:
-    """Narrow a filter to what has died in an incident."""
-    over_at = incident.over_at and incident.over_at + _MICROSECOND
-    until = min(filter(None, (scope.until, over_at)), default=None)
-    return replace(scope, state=(State.DLQ,), since=incident.began_at, until=until)
+def _narrow_to_own(scope: DeliveryFilter, incident: Incident) -> DeliveryFilter:
+    return replace(scope, incident=incident.id, part="own")
 
 
 def _read_report_to_act_on(

@@ -365,7 +365,9 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
     return {
         **incident_json(story.incident),
         "summary": incident_headline(story, for_customer=for_customer),
-        "account": json_from_attributes(shapes.IncidentAccount, account, held=account.paused),
+        "account": json_from_attributes(
+            shapes.IncidentAccount, account, held=account.paused, affected=story.account.touched
+        ),
         "timeline": entries,
     }
 

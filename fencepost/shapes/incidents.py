@@ -51,6 +51,9 @@ class IncidentAccount(TypedDict):
     """Where an incident's events are. Until it is settled, it has all that its endpoint lacks."""
 
     touched: Annotated[int, Meta(description="all of them")]
+    affected: NotRequired[
+        Annotated[int, Meta(description="those of this incident, without those of other times")]
+    ]
     arrived: Annotated[int, Meta(description="delivered since")]
     waiting: Annotated[int, Meta(description="queued, in flight or waiting to retry")]
     held: NotRequired[Annotated[int, Meta(description="waiting for the end of a pause")]]

@@ -11,7 +11,7 @@ from msgspec import Meta
 from fencepost import events
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import AUDIT_OUTCOMES
-from fencepost.deliveries.places import DELIVERY_PLACES
+from fencepost.deliveries.places import ACCOUNT_PARTS, DELIVERY_PLACES
 from fencepost.deliveries.states import Phase, State
 from fencepost.models import ErrorClass
 from fencepost.shapes.common import (
@@ -104,6 +104,13 @@ class DeadTraits(TypedDict, total=False):
         Meta(
             description="its place in its endpoint's account",
             extra_json_schema={"enum": [*DELIVERY_PLACES]},
+        ),
+    ]
+    part: Annotated[
+        str,
+        Meta(
+            description="with `incident`: its `own` deliveries, or one kind from other times",
+            extra_json_schema={"enum": [*ACCOUNT_PARTS]},
         ),
     ]
     worker: Annotated[Text, Meta(description="leased by this worker at any time")]

@@ -177,6 +177,8 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
         yield _search_text_condition(scope)
     if scope.incident or scope.account:
         yield _account_condition(scope), {"f_incident": scope.incident}
+    if scope.part:  # matches nothing without an incident
+        yield account_conditions.part_condition(scope.part), {"f_incident": scope.incident}
     if scope.fenced is not None:
         condition = _SQL.has_fenced_write if scope.fenced else _SQL.has_no_fenced_write
         yield sql.SQL(condition), {}
@@ -190,6 +192,7 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
 def _account_condition(scope: DeliveryFilter) -> sql.Composable:
     sub = scope.sub[0] if len(scope.sub) == 1 else None
     is_indexed = bool(scope.id or (scope.state and one_index_covers_states(scope.state)))
+    is_indexed |= set(scope.state) == {State.DLQ, State.RETRIED}  # a replay of what has failed
     return account_conditions.list_condition(
         scope.incident, sub, scope.account, is_indexed=is_indexed
     )

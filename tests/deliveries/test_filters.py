@@ -39,6 +39,7 @@ EVERY_PARAMETER = {
     "replay": [OTHER],
     "incident": [SUB],
     "account": ["held"],
+    "part": ["own"],
     "counted": ["total"],
     "failed_with": ["503", "timeout"],
     "paused": ["1"],

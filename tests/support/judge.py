@@ -70,21 +70,22 @@ class Incident:
         first = min(queued, default=times[0])
         return cls(found["id"], found["stage"], found["pause_cause"], *times, first)
 
-    def has_died_apart(self, entry):
-        """Whether it died before the incident began, or after it was over."""
-        if entry.died_at is None:
-            return False
-        return entry.died_at < self.began_at or self._is_over_at(entry.died_at)
-
-    def _is_over_at(self, at):
+    def is_over_at(self, at):
         return bool(self.recovered_at) and at > self.recovered_at + RELAPSE_WITHIN
 
     def is_apart(self, owed):
-        """Whether it died apart, or waits and is from after the incident or failed before it."""
-        if owed.state != "waiting" or owed.is_erased:
-            return self.has_died_apart(owed)
+        """Whether it is from after the incident, or failed before it and has not ended in it."""
+        if self.is_over_at(owed.since) or (owed.died_at and owed.died_at < self.began_at):
+            return True
         had_failed = any(at < self.began_at for at in owed.failures) and owed.since < self.first
-        return had_failed or self._is_over_at(owed.since)
+        ends = [*owed.earlier_ends, *([("dead", owed.died_at)] if owed.died_at else [])]
+        return had_failed and not any(
+            at >= self.began_at and (state == "arrived" or not self.is_over_at(at))
+            for state, at in ends
+        )
+
+    def was_given_up_apart(self, entry):
+        return bool(entry.owed) and self.is_apart(replace(entry.owed, died_at=entry.died_at))
 
 
 class Judge:
@@ -267,25 +268,38 @@ class Judge:
         self.check_banner(person, page)
         self._check_headline(endpoint, incident, text_of(page, "headline", "h1"))
         apart = self._count_apart(endpoint, incident)
-        if not (apart["touched"] or endpoint.removed_at):
-            is_aged = ledger.now - incident.began_at >= RETENTION
-            details = f"{self._affected[incident.id]} before {account}"
-            is_kept = account["touched"] >= self._affected[incident.id]
-            require(is_kept or is_aged, "a counted event stays in its incident", details)
-            self._affected[incident.id] = account["touched"]
+        self._check_count_stays(endpoint, incident, account)
+        # Whether the account has a later event that arrived depends on how it was sent.
+        arrived_later = sum(
+            incident.is_over_at(each.since) for each in ledger.at(endpoint, "arrived")
+        )
         for name, url, count in _TILE.findall(page):
             most = account[name] - apart[name]
-            may_have_died = account.get("erased", 0) if name in {"touched", "erased"} else 0
+            may_be_apart = account.get("erased", 0) if name in {"touched", "erased"} else 0
+            may_be_apart += arrived_later if name in {"touched", "arrived"} else 0
             fresh = len(ledger.at(endpoint, "waiting")) - account["waiting"]  # in neither count
             slack = fresh if name in {"touched", "waiting"} and apart["waiting"] else 0
-            is_right = most - may_have_died <= int(count) <= most + slack
+            is_right = most - may_be_apart <= int(count) <= most + slack
             if incident.settled_at:  # its history ends at a time that the ledger does not know
-                is_right = int(count) == account[name] or name in {"touched", "discarded", "erased"}
+                is_right = 0 <= account[name] - int(count) <= may_be_apart
+                is_right |= name in {"touched", "discarded", "erased"}
+            is_right &= name != "touched" or int(count) == account["affected"]
             require(is_right, "page and API agree", f"{name} {count} {account} {apart}")
-            is_mixed = name in {"discarded", "erased"} and int(count) < account[name]
-            is_listed = url or not is_mixed
-            if int(count) and name != "touched" and is_listed:
+            if int(count) and name != "touched":
                 self._check_rows(endpoint, name, html.unescape(url), int(count), person)
+
+    def _check_count_stays(self, endpoint, incident, account):
+        """Retention takes events, and a settled incident lacks one that is being sent again."""
+        is_aged = self._ledger.now - incident.began_at >= RETENTION
+        is_sent_again = incident.settled_at and any(
+            each.earlier_ends and each.changed_at >= incident.settled_at
+            for each in endpoint.owed.values()
+        )
+        details = f"{self._affected[incident.id]} before {account}"
+        is_kept = account["affected"] >= self._affected[incident.id]
+        is_excused = is_aged or is_sent_again or endpoint.removed_at
+        require(is_kept or is_excused, "a counted event stays in its incident", details)
+        self._affected[incident.id] = account["affected"]
 
     def _count_apart(self, endpoint, incident):
         """Count by place what the API's account includes, and the page names apart."""
@@ -699,7 +713,7 @@ def _given_up(endpoint, incident, until, now=None):
     return Counter(
         each.how
         for each in entries
-        if is_aged or not incident.has_died_apart(each)
+        if is_aged or not incident.was_given_up_apart(each)
         if not each.taken_back_at or each.taken_back_at > now
     )
 

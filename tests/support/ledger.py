@@ -61,6 +61,7 @@ class GivenUp:
     at: datetime
     how: str
     died_at: datetime | None = None
+    owed: Owed | None = None
     taken_back_at: datetime | None = None
 
 
@@ -80,6 +81,7 @@ class Owed:
         state: waiting, arrived, dead, discarded, passed_by or filtered.
         queued_at: when workers first ran after it was published.
         died_at: when it became a dead letter, unless it has been replayed since.
+        earlier_ends: each state from which it was sent again, and since when it had been in it.
         is_due: it must be sent as soon as nothing holds it back.
         follows_by: when it is due at the latest, after good news of its endpoint.
         is_closed: somebody has given up on it, although it was erased or had passed by.
@@ -97,6 +99,7 @@ class Owed:
     queued_at: datetime | None = None
     failures: list[datetime] = field(default_factory=list)
     died_at: datetime | None = None
+    earlier_ends: tuple[tuple[str, datetime], ...] = ()
     given_up: GivenUp | None = None
     was_sent: bool = False
     was_replayed: bool = False
@@ -513,7 +516,7 @@ class Ledger:
                 how = "discarded"
                 self._move(owed, "discarded")
             owed.changed_at = self.now
-            owed.given_up = GivenUp(self.now, how, owed.died_at)
+            owed.given_up = GivenUp(self.now, how, owed.died_at, owed)
             endpoint.given_up.append(owed.given_up)
 
     def withdraw_failures_of_wrong_events(self):
@@ -523,6 +526,8 @@ class Ledger:
                 endpoint.excused_at = self.now
 
     def _move(self, owed, state):
+        if state == "waiting" and (owed.died_at or owed.state == "arrived"):
+            owed.earlier_ends += ((owed.state, owed.died_at or owed.changed_at),)
         owed.state = state
         owed.changed_at = self.now
         owed.died_at = (owed.died_at or self.now) if state in {"dead", "discarded"} else None

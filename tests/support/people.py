@@ -779,10 +779,7 @@ class _Press:
         """Other troubles' dead letters are included only with their tick."""
         if self.form and "apart" in self.form.fields:
             return entries
-        own = _own(entries, incident)
-        deaths = [owed.died_at for owed in entries if owed.died_at and owed not in own]
-        has_later = any(at > incident.began_at for at in deaths)  # then what waits is not hurried
-        return [owed for owed in own if not (has_later and owed.state == "waiting")]
+        return _own(entries, incident)
 
     def run(self, page, meanwhile, **fields):
         """Press it, and again if asked. ``form`` is then the one that was carried out, if any."""

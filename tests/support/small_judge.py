@@ -465,6 +465,18 @@ def retention_deletes_what_is_finished_and_no_more(ledger, endpoint):
 
 
 @promise
+def a_counted_event_stays_in_its_incident(ledger, endpoint):
+    counts = {}
+    for look in ledger.looks:
+        for incident in _incidents_of(look, endpoint):
+            began_at, count = incident.span.since, incident.account["affected"]
+            is_aged = look.at - began_at >= min(ledger.retention, ledger.dead_letter_retention)
+            if count < counts.get(began_at, 0) and not is_aged:
+                yield look.at, f"{counts[began_at]} before {incident.account}"
+            counts[began_at] = count
+
+
+@promise
 def no_incident_claims_that_a_dead_letter_has_arrived(ledger, endpoint):
     deaths = ledger.deaths(endpoint)
     for look in ledger.looks:

@@ -104,6 +104,13 @@ def bounds_params(incidents: Collection[Incident]) -> dict[str, object]:
     }
 
 
+def part_condition(part: str) -> sql.Composable:
+    """Return the condition that delivery ``d`` is in one part of the account of ``f_incident``."""
+    place = fill_in(_SQL.delivery_place, "d.subscription_id")
+    kind = sql.SQL(_SQL.kind_apart).format(place=place)
+    return sql.SQL(_SQL.is_in_part).format(kind=kind, part=part)
+
+
 def list_condition(
     incident: UUID | None, sub: UUID | None, place: Place | None, *, is_indexed: bool
 ) -> sql.Composable:

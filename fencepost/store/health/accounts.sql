@@ -128,14 +128,22 @@ d.id = ANY (ARRAY({ids}))
   LIMIT %(maximum)s)
 
 -- name: kind_apart
--- NULL for an incident's own delivery. What still waits is "retried" if it had failed before, or else "newer".
+-- NULL for an incident's own delivery, which stays its own whenever it dies.
+-- One that had failed before the incident becomes its own by dying in it, or by arriving.
 CASE WHEN d.dead_at < o.began_at THEN 'older'
-     WHEN d.dead_at > o.over_at THEN 'later'
-     WHEN d.created_at > o.over_at AND {place} IN ('waiting', 'held') THEN 'newer'
-     WHEN d.dead_at IS NULL AND d.id < o.first_id AND d.last_error IS NOT NULL
-     THEN (SELECT 'retried' FROM webhook_delivery_attempts a
-            WHERE a.delivery_id = d.id AND a.state = 'FAILED' AND a.created_at < o.began_at
-              AND {place} IN ('waiting', 'held') LIMIT 1) END
+     WHEN d.created_at > o.over_at THEN CASE WHEN {place} IN ('waiting', 'held') THEN 'newer' ELSE 'later' END
+     WHEN d.id < o.first_id
+          AND (SELECT bool_or(a.state = 'FAILED' AND a.created_at < o.began_at)
+                      AND NOT bool_or(a.created_at >= o.began_at
+                                      AND (a.state = 'DELIVERED' OR a.state = 'DLQ' AND (a.created_at > o.over_at) IS NOT TRUE))
+                 FROM webhook_delivery_attempts a WHERE a.delivery_id = d.id)
+     THEN CASE WHEN {place} IN ('waiting', 'held') THEN 'retried' ELSE 'older' END END
+
+-- name: is_in_part
+-- The row o is what bounds_params gives to the counts.
+(SELECT coalesce({kind}, 'own')
+   FROM (SELECT i.began_at, CASE WHEN i.recovered_at IS NOT NULL THEN i.closed_at END, i.first_failure_id
+           FROM webhook_incidents i WHERE i.id = %(f_incident)s) AS o(began_at, over_at, first_id)) = {part}
 
 -- name: count_deliveries_by_place
 -- All counts are in one statement, so that a delivery that changes state meanwhile is counted once.
@@ -159,7 +167,7 @@ SELECT o.id, c.*
                                  AND d.place IN ('waiting', 'held', 'dead')) AS staying,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
               min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_paused_at,
-              max(coalesce(d.dead_at, d.created_at)) FILTER (WHERE d.place IS NOT NULL AND d.discarded_at IS NULL) AS dated
+              max(coalesce(d.dead_at, d.created_at)) FILTER (WHERE d.place <> 'arrived' AND d.discarded_at IS NULL) AS dated
          FROM (SELECT {place} AS place, {kind} AS kind, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
                       {is_on_hold} AS is_on_hold,
                       d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe

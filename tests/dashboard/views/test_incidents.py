@@ -71,6 +71,7 @@ def deliver_what_is_due(records):
     due = "SELECT id FROM webhook_deliveries WHERE next_attempt_at < fencepost_now() + '1 minute'"
     for (id_,) in records.conn.execute(due).fetchall():
         records.send(id_, 200)
+    records.count_outcomes()
     track(records.conn)
 
 
@@ -128,6 +129,46 @@ def test_an_older_dead_letter_is_named_apart_and_stays_unless_it_is_ticked(
     assert api.post(f"{url}/send-missing", json={})["replay"]["eligible"] == 1
 
 
+@pytest.mark.parametrize("button", ["send-missing", "discard-missing"])
+def test_an_event_that_dies_after_its_incident_stays_in_it(
+    app, operator, post, records, sub, incident, button
+):
+    def find(condition):
+        return records.value(
+            f"SELECT array_agg(id ORDER BY id) FROM webhook_deliveries WHERE {condition}"
+        )
+
+    older, replayed, discarded, _ = find("dead_at IS NOT NULL")
+    (retried,) = find("current_state = 'RETRIED'")
+    pass_time(records.conn, -1180)
+    records.send(records.deliveries(sub)[0], 200)
+    for seconds in (-1100, -60):
+        pass_time(records.conn, seconds)
+        track(records.conn)
+    assert records.value("SELECT closed_at FROM webhook_incidents WHERE id = %s", incident)
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    affected = api.get(url := f"/incidents/{incident}")["account"]["affected"]
+
+    pass_time(records.conn, 0)
+    records.send_again(replayed)
+    records.send(replayed, 404)
+    records.discard(retried)
+    records.discard(discarded)
+    (later,) = records.dead(sub, 1)
+    assert api.get(url)["account"]["affected"] == affected
+    for client, root in ((operator, ""), (portal_client(app, records), "/portal")):
+        page = client.get(root + url).text
+        assert counts(page).items() >= {"touched": affected, "dead": 2, "discarded": 2}.items()
+        for count, link in account(page).values():
+            assert not count or matches(client, link) == str(count), link
+        links = re.findall(r'href="([^"]*part=(?:older|later)[^"]*)"', page)
+        assert [matches(client, html.unescape(link)) for link in links] == ["1", "1"]
+
+    post(operator, f"{url}/{button}", count="2")
+    records.requeue()
+    assert find("dead_at IS NOT NULL AND discarded_at IS NULL") == [older, later]
+
+
 def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident):
     dead = "SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL ORDER BY id DESC OFFSET %s"
     records.discard(records.value(dead, 0))
@@ -137,8 +178,8 @@ def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident)
     for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
         page = client.get(f"{root}/incidents/{incident}").text
         assert counts(page) == expected
-        for name, (count, url) in account(page).items():
-            assert name == "touched" or matches(client, url) == str(count), url
+        for count, url in account(page).values():
+            assert matches(client, url) == str(count), url
 
 
 def test_dashboard_and_portal_pages_link_to_the_incident(app, viewer, records, sub, incident):
