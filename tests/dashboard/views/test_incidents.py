@@ -12,6 +12,7 @@ from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.health import account_summaries, mail
 from fencepost.store.history import events
+from fencepost.store.sending import discards
 from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
@@ -166,6 +167,9 @@ def test_an_event_that_dies_after_its_incident_stays_in_it(
 
     post(operator, f"{url}/{button}", count="2")
     records.requeue()
+    with records.conn.transaction():
+        while running := discards.lock_running_discard(records.conn):
+            discards.run_discard_batch(records.conn, running)
     assert find("dead_at IS NOT NULL AND discarded_at IS NULL") == [older, later]
 
 
