@@ -132,7 +132,7 @@ def test_the_test_command_publishes_a_test_event(fencepost: Commands, db_url: st
 
 def test_remove_needs_confirmation_and_hides_the_subscription(fencepost: Commands) -> None:
     add(fencepost)
-    refused = fencepost.run("subscription", "remove", "shop", stdin="shop\n", status=2)
+    refused = fencepost.run_quietly("subscription", "remove", "shop", stdin="shop\n", status=2)
     assert "no terminal to ask on: add --yes" in refused.stderr
     assert fencepost.run("subscription", "remove", "shop", "--yes").stdout == "shop is removed.\n"
     assert "shop" in fencepost.run("subscription", "show", "shop", status=1).stderr
