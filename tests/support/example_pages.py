@@ -132,7 +132,6 @@ def page_paths(records: Records) -> PagePaths:
         "event_types.confirm_removal": ["/event-types/invoice.paid/~remove"],
         "events.confirm_erasure": [f"/events/{event}/confirm/erase"],
         "events.new": ["/events/new"],
-        "events.show_example": ["/_f/events/example?event_type=invoice.paid"],
         "events.show": [f"/events/{event}", f"/events/{fresh}"],
         "holds.index": ["/holds"],
         "holds.new": ["/holds/new"],

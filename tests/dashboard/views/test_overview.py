@@ -298,7 +298,7 @@ def test_overview_warns_when_worker_heartbeats_stop(viewer: FlaskClient, records
             (age, worker),
         )
     page = viewer.get("/overview").text
-    alarm = page.split('role="alert">')[-1].split("</p>")[0]
+    alarm = page.split('tone-bad" role="alert">')[-1].split("</p>")[0]
     assert "The last worker heartbeat was" in alarm
     assert "Not delivering: no worker is running</h1>" in page
     assert "0 of 2 workers alive" in page

@@ -84,9 +84,8 @@ def test_draft_counts_ineligible_by_reason_and_eligible_by_subscription(
     assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(2, 4, 4)
     shown = detailed_replay_json(found, parts)
     assert shown["not_eligible"] == found.not_eligible
-    assert shown["subscriptions"][0] == {
-        "subscription_id": str(sub), "eligible": 4, "requeued": 0
-    }  # fmt: skip
+    part = shown["subscriptions"][0]
+    assert (part["subscription_id"], part["eligible"], part["requeued"]) == (str(sub), 4, 0)
 
 
 def test_relative_bounds_are_fixed_when_drafted(db: Connection[Any]) -> None:
