@@ -18,6 +18,9 @@ FIRST_WINDOW: Final = 4
 MAX_WINDOW: Final = 2000
 WINDOW_SECONDS: Final = 2.0
 
+SHORTEST_TURN_GAP: Final = 0.02
+LONGEST_TURN_GAP: Final = WINDOW_SECONDS / 4
+
 PACE_SECONDS: Final = 20.0
 """The pace that estimates the remaining time is an average over about this long."""
 
@@ -170,3 +173,18 @@ class Part:
     @property
     def _waits_for_rate(self) -> bool:
         return self.rate_used_until is not None and self.rate_used_until > self.now
+
+
+def measure_reserve(parts: Sequence[Part]) -> float:
+    """Return what the busiest part of a turn had left, for each delivery that it was given."""
+    busiest = max(parts, key=lambda part: part.handed_over, default=None)
+    return busiest.waiting / busiest.handed_over if busiest and busiest.handed_over else math.inf
+
+
+def choose_turn_gap(previous: float, reserve: float) -> float:
+    """Return the seconds until the next turn: no longer than the reserve would have lasted.
+
+    A turn has a fixed cost, so they should be rare. But a gap at most doubles, so an endpoint that
+    keeps its speed takes at most two thirds of its window in one, and is never left idle.
+    """
+    return min(max(previous * min(reserve, 2), SHORTEST_TURN_GAP), LONGEST_TURN_GAP)

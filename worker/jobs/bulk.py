@@ -4,6 +4,7 @@ Every worker runs them. The lock on the bulk action's row assigns each batch to 
 """
 
 import logging
+import math
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -13,6 +14,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
+from fencepost.deliveries.replay_pacing import SHORTEST_TURN_GAP, choose_turn_gap
 from fencepost.errors import FencepostError
 from fencepost.models import BulkAction, Discard
 from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
@@ -29,10 +31,6 @@ IDLE_POLL_SECONDS: Final = 1.0
 
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
-
-TOP_UP_SECONDS: Final = 0.2
-QUICK_TOP_UP_SECONDS: Final = 0.02
-"""How often replays get a turn: usually, and while their endpoints take all that they are given."""
 
 SLOW_DISCARD_LOOKS: Final = 200_000
 """How many deliveries a batch of a discard reads, once one of its batches has timed out."""
@@ -66,7 +64,7 @@ class BulkReplayStep:
         self._worker_id = worker_id
         self._on_new = on_new
         self._size = BatchSize()
-        self._pause = TOP_UP_SECONDS
+        self._gap = SHORTEST_TURN_GAP
 
     def __call__(self) -> float:
         """Take the turns that are due, and return the seconds until the next."""
@@ -78,13 +76,9 @@ class BulkReplayStep:
                 turns.append(turn)
                 if turn.has_released:
                     self._on_new()
-        if any(turn.has_more_now for turn in turns):
-            return 0.0
-        if any(turn.had_run_dry for turn in turns):
-            self._pause = QUICK_TOP_UP_SECONDS
-        else:
-            self._pause = min(2 * self._pause, TOP_UP_SECONDS)
-        return self._pause
+        reserve = min((turn.reserve for turn in turns), default=math.inf)
+        self._gap = choose_turn_gap(self._gap, reserve)
+        return 0.0 if any(turn.has_more_now for turn in turns) else self._gap
 
     def _take_turn(self, conn: Connection[Any], *, after: UUID | None) -> Turn | None:
         with self._size.up_to(replay_turns.MAX_DELIVERIES_PER_TURN) as limit, conn.transaction():

@@ -5,6 +5,7 @@ claims as the endpoint has room, and removed once they have had an attempt. Thos
 part has handed over in vain are withdrawn. Each statement serves all the parts that are due.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -13,7 +14,12 @@ from uuid import UUID
 import msgspec
 from psycopg import Connection, sql
 
-from fencepost.deliveries.replay_pacing import AUTO_PAUSE_SAMPLE_SIZE, RECHECK_INTERVAL, Part
+from fencepost.deliveries.replay_pacing import (
+    AUTO_PAUSE_SAMPLE_SIZE,
+    RECHECK_INTERVAL,
+    Part,
+    measure_reserve,
+)
 from fencepost.models import Replay
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.queries import load_named_statements
@@ -46,7 +52,7 @@ class Turn:
     paused: Mapping[UUID, str] = field(default_factory=dict)  # the reason for each subscription
     has_released: bool = False  # whether claims may find deliveries that they could not before
     has_more_now: bool = False
-    had_run_dry: bool = False  # whether the endpoints had taken all, and so may want more soon
+    reserve: float = math.inf  # see measure_reserve
 
 
 def has_replay_work(conn: Connection[Any]) -> bool:
@@ -77,13 +83,12 @@ def run_turn(
         _top_up(conn, replay, parts, limit or MAX_DELIVERIES_PER_TURN)
         for part in parts:
             part.waits_for = None if part.paused_reason else part.find_wait()
-    has_fed = any(part.handed_over for part in parts)
     return Turn(
         _save(conn, replay, parts),
         paused,
-        has_released=has_fed or any(part.is_in_order for part in parts),
+        has_released=any(part.handed_over or part.is_in_order for part in parts),
         has_more_now=any(part.has_more_now for part in parts),
-        had_run_dry=has_fed and not any(part.waiting for part in parts),
+        reserve=measure_reserve(parts),
     )
 
 

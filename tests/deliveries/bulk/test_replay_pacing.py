@@ -1,12 +1,18 @@
 """A replay follows what is sent: its windows, its pauses and waits, and what it withdraws."""
 
-from dataclasses import astuple
-from datetime import timedelta
+from dataclasses import astuple, fields
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.replay_pacing import FIRST_WINDOW
+from fencepost.deliveries.replay_pacing import (
+    FIRST_WINDOW,
+    LONGEST_TURN_GAP,
+    Part,
+    choose_turn_gap,
+    measure_reserve,
+)
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Replay
 from fencepost.store.history import expiry
@@ -122,6 +128,27 @@ def test_a_window_grows_with_what_arrives_and_a_silent_endpoint_holds_up_no_othe
         pass
     replay = run.wait(0)
     assert (replay.state, replay.progress.arrived) == ("DONE", 125)
+
+
+@pytest.mark.parametrize("rate", [50, 500, 3000, 10_000])
+def test_a_fast_endpoint_is_idle_only_at_first_and_turns_are_few(rate):
+    """Follow the rules for ten seconds, with turns of 20 ms, and a slow endpoint beside it."""
+    blank = {each.name: 0 for each in fields(Part)} | {"rate_used_until": None}
+    start = datetime(2027, 1, 1, tzinfo=UTC)
+    fast, slow = Part(**blank | {"now": start}), Part(**blank | {"waiting": 3, "handed_over": 1})
+    gap, turns, idle_until = LONGEST_TURN_GAP, 0, start
+    while fast.now < start + timedelta(seconds=10):
+        fast.measure()
+        fast.handed_over = fast.count_room(None)
+        gap = choose_turn_gap(gap, measure_reserve([slow, fast]))
+        fast.now += timedelta(seconds=gap + 0.02)
+        offered, wanted = fast.waiting + fast.handed_over, round(rate * (gap + 0.02))
+        fast.new_successes = min(offered, wanted)
+        fast.waiting = offered - fast.new_successes
+        idle_until = fast.now if offered < wanted else idle_until
+        turns += 1
+    assert idle_until - start < timedelta(seconds=0.4)
+    assert turns <= 15 + max(20, rate / 100)  # the start, then two a second or one for 1,000
 
 
 def test_a_replay_runs_until_its_last_attempt_has_ended_but_not_for_retries(records, run):
