@@ -46,10 +46,9 @@ def read_lacking(dead: Replay) -> Lacking:
     tenant = next(iter(scope.tenant), g.actor.tenant)
     counts: Sequence[backlog.BacklogCounts | backlog.SubscriptionBacklog]
     if len(subs) > 1:
-        cap, in_outbox = backlog.COUNT_CAP_PER_SUBSCRIPTION, 0
-        counts = list(
-            backlog.read_subscription_backlogs(ctx.conn, subs, tenant=g.actor.tenant).values()
-        )
+        rows = backlog.read_subscription_backlogs(ctx.conn, subs, tenant=g.actor.tenant).values()
+        cap = next((row.cap for row in rows if row.largest > row.cap), MAX_ROWS_COUNTED)
+        in_outbox, counts = 0, list(rows)
     else:
         whole = backlog.read_backlog(ctx.conn, next(iter(subs), None), tenant=tenant)
         cap, in_outbox, counts = MAX_ROWS_COUNTED, whole.in_outbox, [whole]

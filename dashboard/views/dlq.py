@@ -62,7 +62,6 @@ _SHOW_UNGROUPED_QUERY: Final = {"group": "none"}
 _BY_TYPE_QUERY: Final = {"group": "type"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MAX_RUNNING_DISCARDS_SHOWN: Final = 20
-_MAX_COUNTED_OUTSIDE_PERIOD: Final = 1_000
 RECENT_DEAD_LETTER_WINDOW: Final = timedelta(hours=1)
 RECENT_REPLAYS_WINDOW: Final = timedelta(days=7)
 
@@ -181,10 +180,10 @@ def _count_outside_period(list_filter: DeliveryFilter) -> FilterMatchCount:
         outside.append(replace(scope, until=list_filter.since))
     if list_filter.until is not None:
         outside.append(replace(scope, since=list_filter.until))
-    cap = _MAX_COUNTED_OUTSIDE_PERIOD
-    counts = [count_matching_deliveries(each, cap) for each in outside]
+    counts = [count_matching_deliveries(each) for each in outside]
     total = sum(each.count for each in counts)
-    return FilterMatchCount(min(total, cap), total <= cap and all(each.is_whole for each in counts))
+    is_whole = total <= MAX_ROWS_COUNTED and all(each.is_whole for each in counts)
+    return FilterMatchCount(min(total, MAX_ROWS_COUNTED), is_whole)
 
 
 def _read_outlook(

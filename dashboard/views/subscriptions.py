@@ -33,7 +33,8 @@ from fencepost.deliveries.pagination import Page
 from fencepost.models import Subscription
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.tenants import get_tenant
-from fencepost.store.statistics import backlog, endpoints
+from fencepost.store.history.deliveries import count_many_in_time
+from fencepost.store.statistics import endpoints
 
 blueprint = Blueprint("subscriptions", __name__)
 
@@ -110,8 +111,10 @@ def _portal_list_context() -> dict[str, Any]:
     statuses = endpoints.read_subscription_health(ctx.conn, ids)
     healths = ops.health.read_subscription_health(ctx, ids)
     success = read_success_charts(ids)
-    lacks = ops.accounts.count_lacking_deliveries(
-        ctx, ids, maximum=backlog.COUNT_CAP_PER_SUBSCRIPTION
+    lacks, cap = count_many_in_time(
+        ctx.conn,
+        lambda cap: ops.accounts.count_lacking_deliveries(ctx, ids, maximum=cap),
+        lambda accounts: max((each.with_apart.touched for each in accounts.values()), default=0),
     )
     is_paused = any(each.tenant_paused_at for each in statuses.values())
     return links | {
@@ -119,7 +122,7 @@ def _portal_list_context() -> dict[str, Any]:
             (row, statuses[row.id], healths.get(row.id), success[row.id], lacks[row.id])
             for row in page.rows
         ],
-        "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
+        "maximum": cap,
         "paused_reason": is_paused and get_tenant(ctx.conn, g.actor.tenant).pause_explanation,
         "why_full": ops.subscriptions.message_if_at_endpoint_limit(ctx),
     }

@@ -40,7 +40,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import Page
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.incidents import HealthStatus
-from fencepost.models import MAX_ROWS_SAMPLED, Tenant
+from fencepost.models import MAX_ROWS_COUNTED, MAX_ROWS_SAMPLED, Tenant
 from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import tenants
 from fencepost.store.health.incidents import IncidentFilter
@@ -67,7 +67,7 @@ def index() -> Response:
         "tenant", request.args.get("tenant", "").strip() or None
     )
     sort = read_enum_query_param("sort", ("failing", "name", "waiting"))
-    waiting = _count_due_deliveries()
+    waiting, waiting_cap = _count_due_deliveries()
     page: Page[Tenant]
     is_truncated = False
     if search_text or g.actor.tenant or sort == "waiting":
@@ -109,6 +109,7 @@ def index() -> Response:
         sort=sort,
         is_cut=is_truncated,
         waiting=waiting,
+        waiting_cap=waiting_cap,
         streaks=streaks,
         healths=healths,
         next=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
@@ -135,18 +136,16 @@ def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Seque
     return matches
 
 
-def _count_due_deliveries() -> Counter[str]:
-    """Count the due deliveries of each tenant's own subscriptions."""
-    counts = {
-        each.id: each.count
-        for each in backlog.count_due_by_subscription(ctx.conn, tenant=g.actor.tenant)
-    }
+def _count_due_deliveries() -> tuple[Counter[str], int]:
+    """Count the due deliveries of each tenant's own subscriptions. Also return the counts' cap."""
+    due = backlog.count_due_by_subscription(ctx.conn, tenant=g.actor.tenant)
+    counts = {each.id: each.count for each in due}
     waiting: Counter[str] = Counter()
     for id_, tenant in _tenants_by_subscription_id(
         Subscription.id.in_(list(counts)[:MAX_ROWS_SAMPLED])
     ).items():
         waiting[tenant] += counts[id_]
-    return waiting
+    return waiting, next((each.cap for each in due if each.count > each.cap), MAX_ROWS_COUNTED)
 
 
 def _tenants_by_subscription_id(condition: ColumnElement[bool]) -> dict[UUID, str]:

@@ -82,7 +82,7 @@ def read_breakdown(ctx: OperationContext, incident: Incident, sub: Subscription)
 
 
 def count_lacks(ctx: OperationContext, incidents: Sequence[Incident]) -> Mapping[UUID, Lack]:
-    """Count what the unsettled ones of a list's incidents lack, up to a low limit for each."""
+    """Count what the unsettled ones of a list's incidents lack."""
     unsettled = [each for each in incidents if not each.settled_at]
     if not unsettled:
         return {}

@@ -253,7 +253,7 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     explained.plans.clear()
     found = backlog.read_subscription_backlogs(conn, explained.subs[:50])
     failures = endpoints.read_last_failures(conn, explained.subs[:50])
-    cap = backlog.COUNT_CAP_PER_SUBSCRIPTION + 1
+    cap = found[explained.subs[0]].cap + 1
     expected = {sub: (min(sleeping, cap), min(dead, cap)) for sub, sleeping, dead in counted}
     assert {sub: (one.sleeping, one.dead) for sub, one in found.items()} == {
         sub: expected[sub] for sub in explained.subs[:50]

@@ -6,7 +6,7 @@ Replays and discards need a transaction, so that they commit together with their
 import base64
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -61,6 +61,7 @@ _PRINTABLE_ASCII_PATTERN = re.compile(r"[!-~]{1,255}")
 SearchHitKind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
 COUNT_TIME_LIMIT: Final = "1 s"
+QUICK_COUNT_CAP: Final = 1_000
 MAX_IDS_FROM_COUNT: Final = 1_000
 DEFAULT_PAGE_SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
@@ -253,6 +254,20 @@ def giving_up_slow_count(conn: Connection[Any]) -> Iterator[None]:
     with suppress(QueryCanceled), conn.transaction(force_rollback=True):
         conn.execute(_SQL.limit_statement_time, {"limit": COUNT_TIME_LIMIT})
         yield
+
+
+def count_many_in_time[CountsT](
+    conn: Connection[Any], count: Callable[[int], CountsT], largest: Callable[[CountsT], int]
+) -> tuple[CountsT, int]:
+    """Return the counts of a table's rows, and the cap that ``count`` was given for each.
+
+    The cap is ``MAX_ROWS_COUNTED``, or ``QUICK_COUNT_CAP`` if that suffices or more takes too long.
+    """
+    quick = count(QUICK_COUNT_CAP)
+    if largest(quick) > QUICK_COUNT_CAP:
+        with giving_up_slow_count(conn):
+            return count(MAX_ROWS_COUNTED), MAX_ROWS_COUNTED
+    return quick, QUICK_COUNT_CAP
 
 
 class GroupedRows(NamedTuple):

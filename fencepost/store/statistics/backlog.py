@@ -15,6 +15,7 @@ from psycopg.rows import dict_row
 
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.stats.figures import TimeWindow
+from fencepost.store.history.deliveries import count_many_in_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_one, fetch_value, read_database_time
 from fencepost.store.statistics.figures import (
@@ -24,9 +25,6 @@ from fencepost.store.statistics.figures import (
 )
 
 _SQL = load_named_statements("statistics/backlog.sql")
-
-COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
-"""Where counting stops for each subscription, when many subscriptions are counted separately."""
 
 BACKLOG_COUNT_FIELDS: Final = ("waiting", "paused", "sleeping", "down", "on_hold", "in_flight")
 MAX_EXACT_BACKLOG_SIZE: Final = 100_000
@@ -80,7 +78,7 @@ class BacklogCounts:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionBacklog:
-    """The backlog of one subscription, with counts capped at ``COUNT_CAP_PER_SUBSCRIPTION``."""
+    """The backlog of one subscription, with counts that stop one above ``cap``."""
 
     id: UUID
     waiting: int
@@ -89,25 +87,32 @@ class SubscriptionBacklog:
     on_hold: int
     dead: int
     paused: int = 0
+    cap: int = MAX_ROWS_COUNTED
 
     @property
     def queued(self) -> int:
         """The waiting deliveries, unless they are paused."""
         return self.waiting - self.paused
 
+    @property
+    def largest(self) -> int:
+        """The largest of the counts."""
+        return max(self.waiting, self.sleeping, self.down, self.on_hold, self.dead)
+
 
 @dataclass(frozen=True, slots=True)
 class DueDeliveryCount:
-    """A subscription's capped number of due deliveries, and the oldest due time."""
+    """A subscription's due deliveries, counted to one above ``cap``, and the oldest due time."""
 
     id: UUID
     count: int
     since: datetime
+    cap: int = MAX_ROWS_COUNTED
 
 
 @dataclass(frozen=True, slots=True)
 class FencedWriteCount:
-    """Recent stale writes that fencing refused, counted up to ``COUNT_CAP_PER_SUBSCRIPTION``."""
+    """Recent stale writes that fencing refused, counted up to ``MAX_ROWS_COUNTED``."""
 
     count: int
     last_at: datetime | None
@@ -184,13 +189,13 @@ def read_subscription_backlogs(
 ) -> Mapping[UUID, SubscriptionBacklog]:
     """Return the backlog of each subscription. Pass ``tenant`` if the request is bound to one."""
     query = _fill_lanes_into_sql(_SQL.read_subscription_backlogs, tenant)
-    params = {
-        "subs": encode_uuid_array(subs),
-        "tenant": tenant,
-        "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1,
-    }
-    rows = fetch_all(conn, SubscriptionBacklog, query, params)
-    return {row.id: row for row in rows}
+    params = {"subs": encode_uuid_array(subs), "tenant": tenant}
+    rows, cap = count_many_in_time(
+        conn,
+        lambda cap: fetch_all(conn, SubscriptionBacklog, query, params | {"maximum": cap + 1}),
+        lambda rows: max((row.largest for row in rows), default=0),
+    )
+    return {row.id: replace(row, cap=cap) for row in rows}
 
 
 def _fill_lanes_into_sql(statement: str, tenant: str | None) -> sql.Composed:
@@ -212,8 +217,13 @@ def count_due_by_subscription(
         lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.no_condition)), lane=lane_column
     )
     subs = list(read_rollup_ids_for_scope(conn, None, tenant))
-    params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
-    return fetch_all(conn, DueDeliveryCount, query, params)
+    params = {"subs": subs, "tenant": tenant}
+    rows, cap = count_many_in_time(
+        conn,
+        lambda cap: fetch_all(conn, DueDeliveryCount, query, params | {"maximum": cap + 1}),
+        lambda rows: rows[0].count if rows else 0,
+    )
+    return [replace(row, cap=cap) for row in rows]
 
 
 def count_fenced_writes(
@@ -223,7 +233,7 @@ def count_fenced_writes(
     params = {
         "sub": sub,
         "tenant": tenant,
-        "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1,
+        "maximum": MAX_ROWS_COUNTED + 1,
         "lately": RECENT_FAILURE_WINDOW,
     }
     fenced_writes = cast(
@@ -231,7 +241,7 @@ def count_fenced_writes(
     )
     # The query reads a limited number of fenced writes, and only then filters them by subscription
     # or tenant. If it reached the limit, the count may be too low, so consult the rollups too.
-    if (sub or tenant) and count_fenced_writes(conn).count > COUNT_CAP_PER_SUBSCRIPTION:
+    if (sub or tenant) and count_fenced_writes(conn).count > MAX_ROWS_COUNTED:
         now = read_database_time(conn)
         rollup_count = read_counters_and_histograms(
             conn,
@@ -242,6 +252,6 @@ def count_fenced_writes(
         ).fenced
         return replace(
             fenced_writes,
-            count=min(max(fenced_writes.count, rollup_count), COUNT_CAP_PER_SUBSCRIPTION + 1),
+            count=min(max(fenced_writes.count, rollup_count), MAX_ROWS_COUNTED + 1),
         )
     return fenced_writes

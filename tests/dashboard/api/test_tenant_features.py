@@ -68,7 +68,8 @@ def test_an_erasure_by_version_0_2_is_complete_or_refused(owner):
 
 def test_tenants_backlog_count_stops_reading_at_its_cap(superuser_url, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_ROWS_COUNTED", 10)
-    monkeypatch.setattr(backlog, "COUNT_CAP_PER_SUBSCRIPTION", 10)
+    monkeypatch.setattr("fencepost.store.history.deliveries.QUICK_COUNT_CAP", 5)
+    monkeypatch.setattr("fencepost.store.history.deliveries.MAX_ROWS_COUNTED", 10)
     with psycopg.connect(superuser_url) as conn:
         subs = [make_subscription(conn, tenant=tenant) for tenant in ("acme", "globex")]
         for sub in subs:

@@ -9,8 +9,10 @@ import pytest
 
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.store.health import alerts
+from fencepost.store.history import deliveries
 from fencepost.store.sending import refused_rows, settlements
 from fencepost.store.statistics import backlog
+from support.dashboard import portal_client
 from support.factories import make_deliveries, make_subscription
 from support.transitions import roll
 
@@ -70,7 +72,7 @@ def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeyp
 
 
 def test_fenced_write_count_is_capped_per_subscription(records, monkeypatch):
-    monkeypatch.setattr(backlog, "COUNT_CAP_PER_SUBSCRIPTION", 3)
+    monkeypatch.setattr(backlog, "MAX_ROWS_COUNTED", 3)
     ours, theirs = make_subscription(records.conn), make_subscription(records.conn)
     for sub, count in ((ours, 2), (theirs, 5)):
         records.conn.execute(
@@ -81,3 +83,27 @@ def test_fenced_write_count_is_capped_per_subscription(records, monkeypatch):
         )
     roll(records.conn)
     assert backlog.count_fenced_writes(records.conn, ours).count == 2
+
+
+def test_a_tables_counts_stop_early_only_if_they_are_slow(app, viewer, records, monkeypatch):
+    monkeypatch.setattr(deliveries, "QUICK_COUNT_CAP", 3)
+    sub = records.subscription(tenant="acme").id
+    records.dead(sub, 7)
+    records.deliveries(sub, 5)
+    customer = portal_client(app, records)
+    assert ">7</a>" in viewer.get("/subscriptions").text
+    assert ">5</a>" in viewer.get("/tenants").text
+    assert "7 events failed" in customer.get("/portal/subscriptions").text
+
+    def time_out(cursor, query, params=None, **options):
+        if isinstance(params, dict) and params.get("maximum") == 78:
+            query, params = "SELECT pg_sleep(5)", None
+        return execute(cursor, query, params, **options)
+
+    execute = psycopg.Cursor.execute
+    monkeypatch.setattr(psycopg.Cursor, "execute", time_out)
+    monkeypatch.setattr(deliveries, "MAX_ROWS_COUNTED", 77)
+    monkeypatch.setattr(deliveries, "COUNT_TIME_LIMIT", "10 ms")
+    assert ">3+</a>" in viewer.get("/subscriptions").text
+    assert ">3+</a>" in viewer.get("/tenants").text
+    assert "Over 3 events failed" in customer.get("/portal/subscriptions").text

@@ -10,7 +10,7 @@ import pytest
 from fencepost.producer import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
-from fencepost.store.health import account_summaries, mail
+from fencepost.store.health import mail
 from fencepost.store.history import events
 from fencepost.store.sending import discards
 from fencepost.worker.jobs.health import send_notices
@@ -433,5 +433,7 @@ def test_incident_list_counts_missing_and_erased_events(
         == lacks(portal_client(app, records), "/portal")
         == "5 events and 1 from other times"
     )
-    monkeypatch.setattr(account_summaries, "MAX_COUNTED_IN_LIST", 1)
+    monkeypatch.setattr("fencepost.store.history.deliveries.QUICK_COUNT_CAP", 0)
+    assert lacks(viewer) == "5 events and 1 from other times"
+    monkeypatch.setattr("fencepost.store.history.deliveries.MAX_ROWS_COUNTED", 0)
     assert lacks(viewer) == "at least 2 events"
