@@ -558,6 +558,23 @@ class SubscriptionReplayProgress(_ReplayCounts):
     pace: float  # recent attempts a second
 
 
+@dataclass(frozen=True, slots=True)
+class ShareOfReplay(_ReplayCounts):
+    """A tenant's parts of an operator's replay, added up."""
+
+    id: UUID
+    started_at: datetime
+    state: str  # of these parts, whatever the others do
+    is_only_waiting: bool
+    eligible: int
+    requeued: int
+    skipped: int
+    sending: int
+    delivered: int
+    failed: int
+    passed_on: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Discard(BulkAction):
     """A bulk discard."""

@@ -89,7 +89,6 @@ _JINJA_MACRO_FILES: Final = {
     "list_of": "deliveries/_rows.html",
 }
 """Macro files, registered as Jinja globals so that a block rendered on its own can use them."""
-_MAX_RUNNING_REPLAYS_SHOWN: Final = 3
 _NAV_SECTION_BY_BLUEPRINT: Final = {
     "discards": "dlq",
     "replays": "dlq",
@@ -103,6 +102,8 @@ _PORTAL_NAV_BY_BLUEPRINT: Final = {"deliveries": "events"}
 
 class NavigationBarData:
     """Navigation data, loaded lazily so that fragments do not query it."""
+
+    max_replays_shown: Final = 3
 
     @cached_property
     def dead_letter_counts(self) -> tuple[int, int]:
@@ -147,8 +148,8 @@ class NavigationBarData:
 
     @cached_property
     def running_replays(self) -> Sequence[Replay]:
-        """The bulk replays that are running or were paused automatically."""
-        return ops.bulk.list_running_actions(ctx, Replay, _MAX_RUNNING_REPLAYS_SHOWN)
+        """The bulk replays that are running or paused, up to one more than the banner shows."""
+        return ops.bulk.list_running_actions(ctx, Replay, self.max_replays_shown + 1)
 
 
 def init_app(app: Flask) -> None:

@@ -22,7 +22,7 @@ from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import replay_progress
 from fencepost.deliveries.filters import DeliveryFilter, parse_non_negative_int
 from fencepost.deliveries.replay_progress import ReplayFailureCause
-from fencepost.models import ErrorClass, Replay, SubscriptionReplayProgress
+from fencepost.models import ErrorClass, Replay, ShareOfReplay, SubscriptionReplayProgress
 
 PARTS_PER_PAGE: Final = 20
 _LATEST_DELIVERIES_SHOWN: Final = 8
@@ -42,7 +42,7 @@ def describe_replay(replay: Replay) -> str:
     return replay_progress.describe_progress(replay, has_worker=has_worker)
 
 
-def replay_look(replay: Replay) -> StateStyle:
+def replay_look(replay: Replay | ShareOfReplay) -> StateStyle:
     """Return a replay's badge."""
     if replay.is_only_waiting:
         return _WAITING_STYLE

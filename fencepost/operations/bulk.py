@@ -18,7 +18,14 @@ from fencepost.deliveries.replay_progress import ReplayFailureCause
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, UnsentPreview, UnsentScope, describe_outside
 from fencepost.errors import DatabaseUnavailableError, ForbiddenError, NotFoundError
-from fencepost.models import BulkAction, Delivery, Discard, Replay, SubscriptionReplayProgress
+from fencepost.models import (
+    BulkAction,
+    Delivery,
+    Discard,
+    Replay,
+    ShareOfReplay,
+    SubscriptionReplayProgress,
+)
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, OperationContext
 from fencepost.operations.sources import count_unsent_rows
 from fencepost.store.configuration.typos import find_typos, list_known_types
@@ -61,7 +68,7 @@ def list_started_actions[BulkActionT: BulkAction](
 def list_running_actions[BulkActionT: BulkAction](
     ctx: OperationContext, kind: type[BulkActionT], maximum: int
 ) -> Sequence[BulkActionT]:
-    """List the bulk actions that are running or have paused themselves, the oldest first."""
+    """List the bulk actions that are running, and then the replays that are paused."""
     return bulk.list_running_actions(ctx.conn, kind, maximum)
 
 
@@ -139,13 +146,11 @@ def list_latest_replayed(ctx: OperationContext, replay: Replay, *, limit: int) -
 
 def list_shares_of_operators_replays(
     ctx: OperationContext, *, limit: int
-) -> Sequence[replay_reports.ShareOfReplay] | None:
-    """List what operators' replays have sent the caller's tenant. None if that is too slow."""
+) -> Sequence[ShareOfReplay]:
+    """List the parts that the caller's tenant has in operators' replays."""
     if ctx.caller.tenant is None:
         return []
-    with suppress(DatabaseUnavailableError), ctx.transaction(timeout=_REPORT_TIMEOUT) as conn:
-        return replay_reports.list_shares_of_operators_replays(conn, limit)
-    return None
+    return replay_reports.list_shares_of_operators_replays(ctx.conn, limit)
 
 
 def count_rest_of_replay(ctx: OperationContext, replay: Replay) -> int | None:

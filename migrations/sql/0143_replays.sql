@@ -142,3 +142,21 @@ END $$;
 
 CREATE TRIGGER webhook_replays_follow AFTER UPDATE OF state ON webhook_replays
 FOR EACH ROW WHEN (NEW.state <> OLD.state AND NEW.state <> 'DONE') EXECUTE FUNCTION webhook_follow_replay();
+
+-- A tenant reads its own parts of operators' replays here, so each state is that of the part.
+-- "own" leaves out a part that may count deliveries from before its subscription had a tenant.
+CREATE OR REPLACE VIEW webhook_started_replays AS
+SELECT r.id, r.started_at, p.subscription_id,
+       CASE WHEN p.sending = 0 AND p.requeued + p.skipped >= p.eligible THEN 'DONE'
+            WHEN r.state = 'RUNNING' AND p.paused_reason IS NOT NULL THEN 'PAUSED'
+            WHEN r.state = 'FAILED' THEN 'CANCELLED'
+            ELSE r.state END AS state,
+       p.waits_for IS NOT NULL AS is_waiting,
+       own.eligible, own.requeued, own.skipped, own.sending, own.delivered, own.failed, own.passed_on
+  FROM webhook_replays r
+  JOIN webhook_replay_parts p ON p.replay_id = r.id
+  LEFT JOIN webhook_replay_parts own
+    ON own.replay_id = p.replay_id AND own.subscription_id = p.subscription_id
+   AND (SELECT d.tenant IS NULL FROM webhook_deliveries d
+         WHERE d.subscription_id = ANY (ARRAY[p.subscription_id]) ORDER BY d.subscription_id, d.id LIMIT 1) IS NOT TRUE
+ WHERE r.started_at IS NOT NULL;

@@ -93,14 +93,13 @@ def get_actions[ActionT: BulkAction](
 def list_running_actions[ActionT: BulkAction](
     conn: Connection[Any], kind: type[ActionT], maximum: int
 ) -> Sequence[ActionT]:
-    """List the bulk actions that are running or have paused themselves, the oldest first."""
-    is_stuck = sql.SQL(_SQL.is_paused_automatically if kind.thing == "replay" else "false")
+    """List the bulk actions that are running, oldest first, then paused replays, newest first."""
     return query_actions(
         conn,
         kind,
         _SQL.list_running_actions,
         {"maximum": maximum},
-        is_stuck=is_stuck,
+        with_paused=sql.SQL("true" if kind.thing == "replay" else "false"),
     )
 
 

@@ -54,10 +54,8 @@ UPDATE webhook_replay_parts
  WHERE replay_id = %(id)s AND next_batch_at IS NOT NULL
 
 -- name: list_running_actions
-SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(maximum)s
-
--- name: is_paused_automatically
-state = 'PAUSED' AND paused_reason IS NOT NULL
+SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR state = 'PAUSED' AND {with_paused}
+ ORDER BY state = 'PAUSED', CASE state WHEN 'RUNNING' THEN id END, id DESC LIMIT %(maximum)s
 
 -- name: is_unchanged_since_original_draft
 -- For a draft that continues an earlier replay:

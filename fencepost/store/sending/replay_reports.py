@@ -1,8 +1,6 @@
 """What a replay's deliveries say about it: why they failed, and which were sent last."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
@@ -10,23 +8,13 @@ from psycopg import Connection
 from psycopg.rows import scalar_row
 
 from fencepost.deliveries.replay_progress import ReplayFailureCause
+from fencepost.models import ShareOfReplay
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all
 
 _SQL = load_named_statements("sending/replay_reports.sql")
 
 _LOOKS_FOR_LATEST: Final = 2500
-
-
-@dataclass(frozen=True, slots=True)
-class ShareOfReplay:
-    """A tenant's deliveries that an operator's replay has sent again."""
-
-    id: UUID
-    started_at: datetime
-    arrived: int
-    dead: int
-    pending: int
 
 
 def count_failure_causes(conn: Connection[Any], replay_id: UUID) -> Sequence[ReplayFailureCause]:

@@ -32,18 +32,16 @@ SELECT d.id
  LIMIT %(limit)s
 
 -- name: list_shares_of_operators_replays
--- For a tenant, whose views show no such replay, but only that it has touched their subscriptions.
-SELECT r.id, r.started_at, n.arrived, n.dead, n.pending
-  FROM (SELECT DISTINCT s.id, s.started_at
-          FROM webhook_started_replays s
-         WHERE NOT EXISTS (SELECT FROM webhook_replays own WHERE own.id = s.id)
-         ORDER BY s.id DESC
-         LIMIT %(limit)s) r
- CROSS JOIN LATERAL (
-       SELECT count(*) FILTER (WHERE d.current_state = 'DELIVERED') AS arrived,
-              count(*) FILTER (WHERE d.current_state = 'DLQ' AND d.discarded_at IS NULL) AS dead,
-              count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS pending
-         FROM webhook_deliveries d
-        WHERE d.replay_id = r.id) n
- WHERE n.arrived + n.dead + n.pending > 0
- ORDER BY r.id DESC
+-- For a tenant, whose views show no such replay, but only its parts for their subscriptions.
+SELECT s.id, s.started_at,
+       (array_agg(s.state ORDER BY array_position(ARRAY['RUNNING', 'PAUSED', 'CANCELLED', 'DONE'], s.state)))[1] AS state,
+       bool_and(s.is_waiting) FILTER (WHERE s.state = 'RUNNING') IS TRUE AS is_only_waiting,
+       sum(s.eligible)::bigint AS eligible, sum(s.requeued)::bigint AS requeued, sum(s.skipped)::bigint AS skipped,
+       sum(s.sending)::bigint AS sending, sum(s.delivered)::bigint AS delivered, sum(s.failed)::bigint AS failed,
+       sum(s.passed_on)::bigint AS passed_on
+  FROM webhook_started_replays s
+ WHERE s.subscription_id = ANY (ARRAY(SELECT id FROM webhook_subscriptions)) AND s.eligible > 0
+   AND NOT EXISTS (SELECT FROM webhook_replays own WHERE own.id = s.id)
+ GROUP BY s.id, s.started_at
+ ORDER BY s.id DESC
+ LIMIT %(limit)s

@@ -188,6 +188,10 @@ def _hand_over(conn: Connection[Any], replay: Replay, rooms: Sequence[tuple[Part
         part.record_handover(handed_over, replay.rate_per_second)
         part.skipped += dropped
         part.has_more_now |= dropped > 0
+    if stale := [id_ for id_, handed_over, dropped in counts or () if dropped and not handed_over]:
+        ahead = {"subs": stale, "looks": max(1, MAX_DELIVERIES_PER_TURN // len(stale))}
+        for subscription_id, dropped in conn.execute(_SQL.drop_changed, params | ahead):
+            parts[subscription_id].skipped += dropped
 
 
 def _save(conn: Connection[Any], replay: Replay, parts: Sequence[Part]) -> Replay:

@@ -165,6 +165,20 @@ SELECT r.subscription_id, count(*) FILTER (WHERE r.is_moved), count(*) FILTER (W
   FROM sorted r
  GROUP BY r.subscription_id
 
+-- name: drop_changed
+-- Looks further ahead in these parts' queues than their endpoints have room for, and drops what has changed.
+WITH dropped AS (
+    DELETE FROM webhook_replay_queue
+     WHERE ctid = ANY (ARRAY(
+           SELECT q.ctid
+             FROM unnest(%(subs)s::uuid[]) AS a(subscription_id)
+            CROSS JOIN LATERAL (SELECT q.ctid, q.* {queue_of_part(a)} AND NOT q.is_handed_over
+                                 ORDER BY q.place, q.delivery_id LIMIT %(looks)s) q
+            WHERE (SELECT d.moved_in FROM webhook_deliveries d WHERE d.id = q.delivery_id) IS DISTINCT FROM q.moved_in))
+    RETURNING subscription_id
+)
+SELECT subscription_id, count(*) FROM dropped GROUP BY subscription_id
+
 -- name: save_parts
 -- A part is finished when it is listed and has no row left in the queue.
 -- Its front is the first place in the order that it may still hand over; the claim keeps later deliveries back.
@@ -232,7 +246,7 @@ UPDATE webhook_replays r
        paused_reason = CASE WHEN c.new_state = 'DONE' THEN NULL
                             WHEN c.new_state = r.state THEN r.paused_reason
                             WHEN c.paused = 1 THEN c.a_reason
-                            ELSE c.paused || ' endpoints still fail' END,
+                            ELSE 'its attempts failed for ' || c.paused || ' endpoints' END,
        waits_for = CASE WHEN c.new_state = 'RUNNING' AND c.paused + c.waiting = c.unfinished THEN c.a_wait END,
        seconds_left = CASE c.new_state WHEN 'RUNNING' THEN c.longest END,
        next_batch_at = CASE WHEN c.new_state = 'RUNNING' THEN greatest(c.now, least(c.due_at, c.now + %(interval)s))

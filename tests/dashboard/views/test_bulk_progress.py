@@ -10,7 +10,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import replay_report
-from fencepost.store.sending import discards
+from fencepost.store.sending import discards, replay_turns
 from support.dashboard import Api, assert_nothing_internal, portal_client
 from support.factories import trail
 from support.records import Records
@@ -86,16 +86,33 @@ def test_a_customer_sees_only_their_own_deliveries_of_an_operators_replay(
     app, operator, post, draft, records
 ):
     ours = records.dead(records.subscription(tenant="acme").id, 2)
-    theirs = records.dead(records.subscription(tenant="globex").id, 3)
+    theirs = records.dead(records.subscription(tenant="globex").id, 2)
+    adopted = records.subscription("adopted").id
+    records.dead(adopted, 1)  # from before it was the customer's
+    records.conn.execute(
+        "UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", [adopted]
+    )
     url = draft(operator)
     post(operator, f"{url}/start", reason="our bad deploy", confirm="5")
-    records.requeue()
-    for id_ in (ours[0], *theirs):
-        records.send(id_, 200)
     customer = portal_client(app, records)
+
+    def share():
+        shares = section(customer.get("/portal/replays").text, "replay-shares")
+        return re.search(r"</svg>(\w+)", shares)[1], *map(int, re.findall(r">(\d+)</td>", shares))
+
+    post(operator, f"{url}/pause")
+    assert share() == ("Paused", 2, 0, 0, 0, 0, 2)
+    post(operator, f"{url}/resume")
+    records.requeue()
+    for id_ in (ours[0], theirs[0]):
+        records.send(id_, 200)
+    records.count_outcomes()
+    assert share() == ("Running", 2, 1, 0, 1, 0, 0)
+    records.send(ours[1], 404)
+    records.count_outcomes()
+    assert share() == ("Done", 2, 1, 1, 0, 0, 0), "though another tenant's part goes on"
     page = customer.get("/portal/replays").text
     shares = section(page, "replay-shares")
-    assert re.findall(r">(\d+)</td>", shares) == ["1", "0", "1"]
     assert "bad deploy" not in page
     listed = customer.get(unescape(re.search(r'href="([^"]+)"', shares)[1])).text
     assert [id_ for id_ in (*ours, *theirs) if str(id_) in listed] == ours
@@ -135,6 +152,41 @@ def test_automatically_paused_replay_shows_its_reason_on_every_page(
     assert why in admin.get("/audit").text
     assert post(operator, f"{url}/resume").status_code == 303
     assert why not in operator.get(url).text
+
+
+def test_the_banner_has_paused_replays_after_running_ones(operator, post, draft, records):
+    records.dead(records.subscription().id, 1)
+    urls = [draft(operator) for _ in range(4)]
+    for url in urls:
+        post(operator, f"{url}/start", confirm="1")
+    for url in urls[:3]:
+        post(operator, f"{url}/pause")
+    links = re.findall(r'href="([^"]+)"', operator.get("/_f/replays/running").text)
+    assert links == [urls[3], urls[2], urls[1], "/replays"]
+
+
+def test_a_resumed_replay_skips_at_once_what_was_sent_meanwhile(operator, post, draft, records):
+    dead = records.dead(records.subscription().id, 12)
+    url = draft(operator)
+    post(operator, f"{url}/start", confirm="12")
+
+    def take_turn():
+        with records.conn.transaction():
+            replay_turns.run_turn(
+                records.conn, replay_turns.lock_due_replay(records.conn), worker_id="w"
+            )
+
+    take_turn()
+    post(operator, f"{url}/pause")
+    for id_ in dead:
+        if not records.value("SELECT replay_id FROM webhook_deliveries WHERE id = %s", id_):
+            post(operator, f"/deliveries/{id_}/replay", reason="by hand")
+        records.send(id_, 200)
+    post(operator, f"{url}/resume")
+    take_turn()
+    page = operator.get(url).text
+    assert "4 of 12 have arrived; 8 were skipped" in page
+    assert re.search(r'data-label="Skipped">\s*8\s*<', section(page, "replay-subscriptions"))
 
 
 def test_running_replays_bar_refreshes_and_hides_when_done(
