@@ -34,7 +34,7 @@ def read_aftermath(details: DetailedDelivery) -> Aftermath | None:
         lasted_to=delivery.created_at,
     )
     incidents = ops.incidents.list_incident_page(ctx, during, limit=1).rows
-    streak = read_failure_streaks(ctx.conn, [sub])[sub]
+    streak = read_failure_streaks(ctx.conn, [sub], is_thorough=True)[sub]
     success_at = streak.last_success_at
     return Aftermath(
         incident_id=incidents[0].id if incidents else None,

@@ -187,6 +187,8 @@ def _log_rows_by_delivery_id(
         at = cast("datetime", delivery.dead_at) if is_by_entry else delivery.created_at
         has_response = delivery.last_status and delivery.current_state not in UNDER_LEASE
         text = outcome if has_response else presentation.describe_last_attempt_outcome(delivery)
+        if presentation.awaits_replayed_attempt(delivery):
+            text = "Replayed"
         lines[delivery.id] = EventLogRow(
             delivery.event_id,
             delivery.event_type,

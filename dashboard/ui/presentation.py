@@ -406,11 +406,19 @@ def delivery_status_style(delivery: Delivery) -> StateStyle:
     if not is_portal_request():
         look = PHASE_STYLES[delivery_phase(delivery, g.now)]
         return _DISCARDED_STYLE if delivery.discarded_at else look
-    if state is State.RETRIED and delivery.last_error:
+    if state is State.RETRIED and delivery.last_error and not awaits_replayed_attempt(delivery):
         return _PORTAL_STATUS_STYLES[Fact.FAILED]
     if delivery.discarded_at:
         return _PORTAL_STATUS_STYLES[Fact.DISCARDED]
     return _PORTAL_STATUS_STYLES[state]
+
+
+def awaits_replayed_attempt(delivery: Delivery) -> bool:
+    """Return whether a replay's attempt is due or open, so that the last answer is an old one."""
+    ended = delivery.attempt_count - (delivery.current_state is State.ATTEMPTED)
+    due_at = delivery.next_attempt_at
+    is_now = delivery.current_state in UNDER_LEASE or (due_at is not None and due_at <= g.now)
+    return is_now and 0 < ended == delivery.budget_start
 
 
 def describe_last_attempt_outcome(delivery: Delivery) -> str:

@@ -284,13 +284,32 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_follow_replay() FROM PUBLIC;
 
 
--- The replays that have touched each subscription. A tenant sees those of operators too, for its incidents.
+-- The replays that have touched each subscription. A tenant sees those of operators too, with the counts and state of its own parts.
 CREATE VIEW webhook_started_replays AS
  SELECT r.id,
     r.started_at,
-    p.subscription_id
-   FROM (webhook_replays r
+    p.subscription_id,
+        CASE
+            WHEN ((p.sending = 0) AND ((p.requeued + p.skipped) >= p.eligible)) THEN 'DONE'::text
+            WHEN ((r.state = 'RUNNING'::text) AND (p.paused_reason IS NOT NULL)) THEN 'PAUSED'::text
+            WHEN (r.state = 'FAILED'::text) THEN 'CANCELLED'::text
+            ELSE r.state
+        END AS state,
+    (p.waits_for IS NOT NULL) AS is_waiting,
+    own.eligible,
+    own.requeued,
+    own.skipped,
+    own.sending,
+    own.delivered,
+    own.failed,
+    own.passed_on
+   FROM ((webhook_replays r
      JOIN webhook_replay_parts p ON ((p.replay_id = r.id)))
+     LEFT JOIN webhook_replay_parts own ON (((own.replay_id = p.replay_id) AND (own.subscription_id = p.subscription_id) AND (( SELECT (d.tenant IS NULL)
+           FROM webhook_deliveries d
+          WHERE (d.subscription_id = ANY (ARRAY[p.subscription_id]))
+          ORDER BY d.subscription_id, d.id
+         LIMIT 1) IS NOT TRUE))))
   WHERE (r.started_at IS NOT NULL);
 GRANT SELECT ON TABLE webhook_started_replays TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_started_replays TO fencepost_worker;
@@ -299,7 +318,16 @@ GRANT SELECT ON TABLE webhook_started_replays TO fencepost_worker;
 CREATE VIEW public_fencepost_tenant.webhook_started_replays AS
  SELECT id,
     started_at,
-    subscription_id
+    subscription_id,
+    state,
+    is_waiting,
+    eligible,
+    requeued,
+    skipped,
+    sending,
+    delivered,
+    failed,
+    passed_on
    FROM webhook_started_replays r
   WHERE ( SELECT true
            FROM public_fencepost_tenant.webhook_subscriptions s

@@ -35,6 +35,7 @@ RETRYING_DELIVERY_SCAN_LIMIT: Final = 3_000
 """How many of the newest failed deliveries are searched for those that are being retried."""
 
 _LAST_SUCCESS_SCAN_LIMIT: Final = 1_000
+_THOROUGH_SCAN_LIMIT: Final = 5_000  # deliveries, since a replay makes old ones succeed
 """How many rollups are searched for a subscription's last success. 1,000 hours are 41 days."""
 
 
@@ -84,12 +85,13 @@ class HttpStatusCount:
 
 
 def read_failure_streaks(
-    conn: Connection[Any], subs: Collection[UUID]
+    conn: Connection[Any], subs: Collection[UUID], *, is_thorough: bool = False
 ) -> Mapping[UUID, FailureStreak]:
     """Return each subscription's failure streak. ``last_success_at`` may be rounded down."""
     params = {
         "subs": encode_uuid_array(subs),
-        "newest": LAST_RESULT_SCAN_LIMIT,
+        "newest": _THOROUGH_SCAN_LIMIT if is_thorough else LAST_RESULT_SCAN_LIMIT,
+        "successes": None if is_thorough else 5,
         "rollups": _LAST_SUCCESS_SCAN_LIMIT,
     }
     return {

@@ -79,7 +79,7 @@ SELECT o.id, f.began_at AS failing_since,
                  FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
                         WHERE d.subscription_id = o.id ORDER BY d.id DESC LIMIT %(newest)s) d
                 WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)
-                LIMIT 5) d) recent
+                LIMIT %(successes)s) d) recent
 
 -- name: count_retrying_by_error
 -- Group the deliveries that are being retried by subscription and error.

@@ -47,6 +47,7 @@ def test_a_replays_page_counts_each_outcome_and_each_cause_opens_its_list(
     page = client.get(url).text
     assert figures(page) == {"arrived": 1, "failed": 3, "in-flight": 1, "remaining": 0}
     assert "1 of 5 has arrived, and 3 failed again" in page
+    assert "with 1 more queued" in client.get(f"{url}/confirm/cancel").text
     links = re.findall(r'href="([^"]+)">(\d+)<', section(page, "replay-failures"))
     assert [count for _, count in links] == ["2", "1"], "the one in flight has its old error"
     for (href, _), wanted in zip(links, (dead[1:3], dead[3:4]), strict=True):
@@ -55,6 +56,7 @@ def test_a_replays_page_counts_each_outcome_and_each_cause_opens_its_list(
     assert all(str(id_) in section(page, "replay-latest") for id_ in dead)
     if root:
         assert_nothing_internal(page)
+        assert section(page, "replay-latest").count("Retrying") == 1, "not the one that is queued"
     else:
         api = Api(app.test_client(), {"admin": records.token("admin")}).get(url)
         assert list(api["progress"].values()) == [1, 3, 1, 0, 0]
@@ -187,6 +189,13 @@ def test_a_resumed_replay_skips_at_once_what_was_sent_meanwhile(operator, post, 
     page = operator.get(url).text
     assert "4 of 12 have arrived; 8 were skipped" in page
     assert re.search(r'data-label="Skipped">\s*8\s*<', section(page, "replay-subscriptions"))
+
+
+def test_a_dead_letter_knows_of_an_older_deliverys_success_since(operator, post, records):
+    oldest, *_, newest = records.dead(records.subscription().id, 52)
+    post(operator, f"/deliveries/{oldest}/replay", reason="by hand")
+    records.send(oldest, 200)
+    assert "The endpoint works again" in operator.get(f"/deliveries/{newest}").text
 
 
 def test_running_replays_bar_refreshes_and_hides_when_done(
