@@ -17,7 +17,7 @@ from fencepost.models import CERTIFICATE_WARNING_PERIOD, Worker
 from fencepost.relay.sources import Source
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.routes import list_routes
-from fencepost.store.installation.environment import is_restored
+from fencepost.store.installation.environment import is_unconfirmed_copy
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.rows import fetch_all, fetch_one, fetch_value, read_database_time
@@ -98,7 +98,7 @@ class DatabaseStatus:
     @property
     def stoppage(self) -> Stoppage | None:
         """The reason of ours for which events are not leaving, if there is one."""
-        if is_restored(self.conn):
+        if is_unconfirmed_copy(self.conn):
             return "restored"
         status = InstallationStatus(
             workers=self.workers,

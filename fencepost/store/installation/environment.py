@@ -109,9 +109,9 @@ def record_environment_if_accepted(conn: Connection[Any], name: str) -> Sequence
     return fetch_value(conn, _SQL.record_environment_if_accepted, {"name": name})
 
 
-def is_restored(conn: Connection[Any]) -> bool:
+def is_unconfirmed_copy(conn: Connection[Any]) -> bool:
     """Return whether the database is a copy that nobody has confirmed or detached."""
-    return bool(fetch_value(conn, _SQL.is_restored))
+    return bool(fetch_value(conn, _SQL.is_unconfirmed_copy))
 
 
 def list_stored_names(conn: Connection[Any], schema: str) -> list[str]:

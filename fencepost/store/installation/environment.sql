@@ -9,7 +9,7 @@ SELECT %(name)s::text AS name, e.names, e.is_detached, is_restored, e.is_accepte
   FROM webhook_read_environment(%(name)s, %(silence)s) e
  CROSS JOIN webhook_is_restored() is_restored
 
--- name: is_restored
+-- name: is_unconfirmed_copy
 SELECT webhook_is_restored()
 
 -- name: list_stored_names

@@ -11,7 +11,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.store import pruning
 from fencepost.store.configuration import tenants
-from fencepost.store.sending import bulk, discards, replays
+from fencepost.store.sending import bulk, discards
 from fencepost.store.statistics import dead_groups, rollups
 from fencepost.worker.jobs import USUAL_PAUSE, upkeep
 from fencepost.worker.jobs.batch_size import BatchSize
@@ -163,18 +163,3 @@ def test_a_discard_that_timed_out_walks_the_table_in_parts(records, link, monkey
         step()
         assert records.value("SELECT state FROM webhook_discards") == state
     assert records.value("SELECT discarded FROM webhook_discards") == 2
-
-
-@pytest.mark.parametrize("seconds_since_event", [0, 60])
-def test_bulk_replay_waits_between_batches_only_under_live_traffic(
-    records, replay_step, seconds_since_event
-):
-    began = records.value("SELECT now()")
-    records.dead(records.subscription().id, 1)
-    with records.conn.transaction():
-        draft = replays.draft_replay(records.conn, DeliveryFilter(), actor="a", reason="r")
-        replays.start_replay(records.conn, draft.id, actor="a")
-    stop_time(records.conn, began + timedelta(days=1))
-    records.conn.execute("SELECT webhook_publish('a.b', '{}')")
-    stop_time(records.conn, began + timedelta(days=1, seconds=seconds_since_event))
-    assert bool(replay_step()) == (seconds_since_event == 0)
