@@ -95,8 +95,8 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     "notices.",
     "First attempt": "Share of first attempts that succeeded in this period.",
     "Retry rate": "Share of the attempts finished in this period that were retries. The attempt "
-    "that a replay asks for is neither a first attempt nor a retry, and is left out. The cause of "
-    "a retry is the failure before it.",
+    "that a replay asks for counts, but not as a retry. The cause of a retry is the failure "
+    "before it.",
     "Time in state": "Duration of each stage that finished in this period, accurate to "
     f"{MAX_RELATIVE_ERROR:.0%}. With few stages, p95 and p99 are the slowest of them."
     " Dead letter is the time until its replay or discard; a replayed success counts there too.",
@@ -288,7 +288,7 @@ class PeriodCharts:
         if earlier:
             rates += earlier.non_null_values
         return lines_and_bars.lay_out_line_chart(
-            [({"retries": each.retry_rate}, each.ended) for _, each in steps],
+            [({"retries": each.retry_rate}, each.ended_with_replays) for _, each in steps],
             keys={"retries": "retry rate"},
             steps=self._steps,
             scale=lines_and_bars.linear_scale(

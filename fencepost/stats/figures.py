@@ -224,9 +224,14 @@ class DeliveryMetrics:
         return added - self.delivered - self.dead - self.discarded
 
     @property
+    def ended_with_replays(self) -> int:
+        """The number of attempts that ended, with those that replays asked for."""
+        return max(self.ended, self.delivered + self.failed)
+
+    @property
     def retry_rate(self) -> float | None:
-        """The fraction of ended attempts that were retries. It is 0 if there were only replays."""
-        return _ratio_or_none(self.retries, self.ended or self.delivered + self.failed)
+        """The fraction of all ended attempts that were retries."""
+        return _ratio_or_none(self.retries, self.ended_with_replays)
 
     @property
     def first_try_rate(self) -> float | None:

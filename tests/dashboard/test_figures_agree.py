@@ -135,7 +135,7 @@ def first_try(counts):
 
 
 def retry_rate(counts):
-    return percent(counts["retries"], counts["ended"] or counts["delivered"] + counts["failed"])
+    return percent(counts["retries"], max(counts["ended"], counts["delivered"] + counts["failed"]))
 
 
 def find(pattern, page):

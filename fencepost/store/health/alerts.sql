@@ -46,9 +46,9 @@ AND NOT EXISTS (SELECT FROM webhook_rollups r
                    AND r.starts_at > (SELECT fencepost_now() - interval '2 minutes'))
 
 -- name: check_retries_high
--- The fraction of attempts that ended in a retry, from the latest per-minute statistics (rollups).
+-- DeliveryMetrics.retry_rate of the latest per-minute statistics (rollups).
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
-  FROM (SELECT sum(r.ended) AS ended, sum(r.retries) AS retries
+  FROM (SELECT greatest(sum(r.ended), sum(r.delivered + r.failed)) AS ended, sum(r.retries) AS retries
           FROM webhook_rollups r
          WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes = 1
            AND r.starts_at >= (SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch')

@@ -2,6 +2,7 @@
 
 import html
 import re
+from datetime import timedelta
 
 import pytest
 
@@ -89,3 +90,15 @@ def test_retries_that_an_earlier_release_counted_have_no_cause(viewer, records):
     found = causes(viewer.get("/overview").text)
     assert counts(found) == {"503": "at least 1", "Cause not recorded": "4"}
     assert 'data-testid="retrying"' not in viewer.get(found["503"][1]).text
+
+
+def test_the_retry_rate_is_a_share_of_all_attempts_during_a_replay(viewer, records):
+    sub = records.subscription().id
+    minute = records.value("SELECT fencepost_now() - interval '3 minutes'")
+    add_minute(records, sub, minute, ended=84, retries=84, delivered=2016, failed=84)
+    add_minute(records, sub, minute + timedelta(minutes=1), delivered=2100)
+    page = " ".join(viewer.get(f"/subscriptions/{sub}").text.split())
+    assert "<strong>2.0 %</strong> of attempts" in page
+    table = page.partition('id="retries-table"')[2].partition("</table>")[0]
+    cells = " ".join(re.sub("<th.*?</th>|<[^>]+>", " ", table).split())
+    assert "4.0 % 2,100 0.0 % 2,100" in cells
