@@ -13,6 +13,7 @@ from flask import g, request, url_for
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.names import load_tenant_names, parse_path_id, tenant_name_and_id
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange, parse_status_ranges
 from fencepost.errors import InvalidInputError
@@ -27,6 +28,7 @@ from fencepost.store.history.deliveries import (
     MIN_SEARCH_PREFIX_LENGTH,
     SearchHit,
     SearchResults,
+    count_in_time,
     find_subscriptions_by_url,
     search_exact_or_prefix,
     search_exact_then_substring,
@@ -189,14 +191,26 @@ def _with_text(scope: DeliveryFilter, text: str) -> DeliveryFilter:
 
 
 def understand_as_filter(scope: DeliveryFilter, *, is_dlq: bool = False) -> Search:
-    """Like ``understand``, but a text without events may be a tenant, status, type or URL."""
+    """Like ``understand``, but a text without events may be a tenant, status, type or URL.
+
+    Among dead letters, a reading that finds some comes before those that find none.
+    """
     if not scope.q:
         return Search(scope)
     search = understand(scope)
     meanings = list_meanings(scope, is_dlq=is_dlq)
-    if search.results.exact or not meanings:
+    is_exact = bool(search.results.exact)
+    if is_dlq and len(meanings) + is_exact > 1 and not (is_exact and _has_dead_letters(scope)):
+        for meant in (each for each in meanings if _has_dead_letters(each.scope)):
+            others = [each for each in meanings if each is not meant]
+            return Search(meant.scope, scope.q, meant=meant, others=others)
+    if is_exact or not meanings:
         return replace(search, others=[*search.others, *meanings])
     return Search(meanings[0].scope, scope.q, meant=meanings[0], others=meanings[1:])
+
+
+def _has_dead_letters(scope: DeliveryFilter) -> bool:
+    return count_in_time(ctx.conn, narrow_to_dead_letters(scope), 1).count > 0
 
 
 def understand_or_find_similar(scope: DeliveryFilter) -> Search:

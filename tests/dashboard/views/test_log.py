@@ -186,6 +186,19 @@ def test_a_search_drops_no_word_in_silence(app, viewer, records, send):
     assert "the key invoice-4713-paid" in read(viewer, "/dlq?q=invoice+4713")
 
 
+def test_dead_letters_are_searched_by_the_reading_that_finds_some(viewer, records, send):
+    sub = records.subscription(tenant="acme").id
+    records.subscription(tenant="404")
+    send("a.b", order="404")
+    (refused,) = records.deliveries(sub)
+    records.send(refused, 404)
+    for path in ("/dlq?q=404", "/dlq?q=404&group=none"):
+        assert "is the status 404" in " ".join(read(viewer, path).split())
+    assert f"row-{refused}" in read(viewer, "/dlq?q=404&group=none")
+    records.send(records.value("SELECT id FROM webhook_deliveries WHERE event_type = 'a.b'"), 404)
+    assert f"row-{refused}" not in read(viewer, "/dlq?q=404&group=none")
+
+
 def test_a_reference_that_exists_as_typed_is_not_respelled(viewer, records, send):
     lower, _ = (send("a.b", order=each) for each in ("inv-1", "INV-1"))
     assert [id_ for id_, _ in lines(records, read(viewer, "/search?q=inv-1"))] == [lower]
