@@ -1,6 +1,6 @@
 """The report of an incident: its account, its headline, and a timeline."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from enum import StrEnum
@@ -22,7 +22,7 @@ from fencepost.health.incidents import (
     PauseCause,
 )
 from fencepost.health.messages import MailSendingStatus
-from fencepost.models import AuditEntry, Replay, Subscription
+from fencepost.models import AuditEntry, Replay, Subscription, SubscriptionReplayProgress
 from fencepost.text import (
     capitalize_first,
     format_count_with_noun,
@@ -76,6 +76,7 @@ class IncidentReport:
 
     Attributes:
         actions: the audit log's entries about the subscription.
+        shared_replays: the subscription's part of each replay that also went to others.
         is_tenant_paused: if true, nothing is sent even if the subscription is resumed.
         newer_id: a later incident of the subscription that has not recovered.
         is_down: its endpoint only gets probes.
@@ -90,6 +91,7 @@ class IncidentReport:
     actions: Sequence[AuditEntry]
     mail: Sequence[MailSendingStatus]
     replays: Sequence[Replay]
+    shared_replays: Mapping[UUID, SubscriptionReplayProgress]
     is_tenant_paused: bool
     newer_id: UUID | None = None
     is_down: bool = False
@@ -125,8 +127,12 @@ class IncidentReport:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether a replay is still sending, and has paused itself for no endpoint."""
-        return any(replay.state == "RUNNING" and not replay.paused_parts for replay in self.replays)
+        """Whether a replay is still sending to this endpoint."""
+        return any(self._sends_here(replay) for replay in self.replays if replay.state == "RUNNING")
+
+    def _sends_here(self, replay: Replay) -> bool:
+        part = self.shared_replays.get(replay.id)
+        return not (part.is_done or part.paused_reason) if part else not replay.paused_parts
 
     @property
     def is_endpoint_answering(self) -> bool:
@@ -411,13 +417,17 @@ class _IncidentTimelineBuilder:
     def entries_for_replays(self) -> Iterator[IncidentTimelineEntry]:
         for replay in self._report.replays:
             actor = self._describe_actor(replay.started_by or replay.created_by)
+            events = format_count_with_noun(replay.eligible, "event")
+            if part := self._report.shared_replays.get(replay.id):
+                events += f", {part.eligible:,} of them for this endpoint"
+            problem = _describe_replay_problem(part or replay)
             yield IncidentTimelineEntry(
                 replay.started_at or replay.created_at,
                 IncidentTimelineEntryKind.REPLAY,
-                f"{actor} started a replay of {format_count_with_noun(replay.eligible, 'event')}",
-                _describe_replay_problem(replay),
+                f"{actor} started a replay of {events}",
+                problem,
                 replay_id=replay.id,
-                is_bad=_describe_replay_problem(replay) is not None,
+                is_bad=problem is not None,
             )
 
     def entries_for_given_up(self) -> Iterator[IncidentTimelineEntry]:
@@ -455,7 +465,7 @@ class _IncidentTimelineBuilder:
             )
 
 
-def _describe_replay_problem(replay: Replay) -> str | None:
+def _describe_replay_problem(replay: Replay | SubscriptionReplayProgress) -> str | None:
     if replay.paused_reason:
         return f"It paused itself: {replay.paused_reason}."
     failed = replay.progress.failed_again

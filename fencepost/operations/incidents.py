@@ -33,6 +33,7 @@ from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.rows import read_database_time
 from fencepost.store.sending.bulk import get_actions
+from fencepost.store.sending.replays import find_replay_part
 from fencepost.text import format_count_with_noun
 
 _MAX_PRE_INCIDENT_AUDIT_ENTRIES: Final = 10
@@ -88,6 +89,7 @@ def read_incident_report(
     conn = ctx.conn
     tenant = incident.tenant
     is_down, next_request_at = incidents.read_next_request(conn, incident)
+    replays = get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident))
     return IncidentReport(
         incident=incident,
         subscription=sub,
@@ -101,7 +103,13 @@ def read_incident_report(
         ),
         actions=actions,
         mail=list_mail_about_incident(ctx, id_, tenant, incident.began_at),
-        replays=get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident)),
+        replays=replays,
+        shared_replays={
+            replay.id: part
+            for replay in replays
+            if (part := find_replay_part(conn, replay.id, sub.id))
+            and part.eligible < replay.eligible
+        },
         is_tenant_paused=is_tenant_paused(conn, sub.tenant),
         newer_id=incidents.find_newer_open_incident(conn, incident),
         is_down=is_down,

@@ -145,8 +145,16 @@ def list_replay_parts(
     conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_REPLAY_PARTS_LISTED, offset: int = 0
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts: paused, waiting, failing and unfinished ones, then the largest."""
-    params = {"id": replay_id, "limit": limit, "offset": offset}
+    params = {"id": replay_id, "sub": None, "limit": limit, "offset": offset}
     return fetch_all(conn, SubscriptionReplayProgress, _SQL.list_replay_parts, params)
+
+
+def find_replay_part(
+    conn: Connection[Any], replay_id: UUID, sub: UUID
+) -> SubscriptionReplayProgress | None:
+    """Return one subscription's part of a replay, if it has one."""
+    params = {"id": replay_id, "sub": sub, "limit": 1, "offset": 0}
+    return fetch_one(conn, SubscriptionReplayProgress, _SQL.list_replay_parts, params)
 
 
 def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPartsSummary:

@@ -59,7 +59,7 @@ SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NUL
        p.skipped, p.sending, p.delivered, p.failed, p.passed_on, p.paused_reason, p.waits_for, p.pace
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
- WHERE p.replay_id = %(id)s
+ WHERE p.replay_id = %(id)s AND (%(sub)s::uuid IS NULL OR p.subscription_id = %(sub)s)
  ORDER BY p.paused_reason IS NULL, p.waits_for IS NULL, p.requeued <= p.sending + p.delivered + p.passed_on,
           is_done, p.eligible DESC, p.subscription_id
  LIMIT %(limit)s OFFSET %(offset)s
