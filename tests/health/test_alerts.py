@@ -271,6 +271,16 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
 }
 
 
+def test_the_retries_of_a_replay_that_mostly_arrives_are_not_high(watch):
+    fail_thrice = failures(watch.conn, make_subscription(watch.conn), "a.b")
+    next(fail_thrice)
+    roll(watch.conn)
+    assert "retries.high" in breached(watch.conn)
+    watch.conn.execute("UPDATE webhook_rollups SET delivered = 2100")  # a replay's are not "ended"
+    assert "retries.high" not in breached(watch.conn)
+    fail_thrice.close()
+
+
 def test_integer_and_float_breaches_can_be_stored_in_one_batch(watch):
     wrong = [
         ThresholdBreach(kind, None, value)
