@@ -42,8 +42,8 @@ SELECT {tenant_columns}
          LIMIT %(limit)s) t
 
 -- name: read_tenant_health
--- last_success_at is exact if the success is among the tenant's newest 1000 deliveries. Otherwise the statistics
--- (webhook_rollups) give its minute or hour.
+-- last_success_at is exact if the success is among the tenant's newest 1000 deliveries, or an incident has seen it.
+-- Otherwise the statistics (webhook_rollups) give its minute or hour.
 WITH
 subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s
                        WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
@@ -56,6 +56,10 @@ SELECT (SELECT count(*) FROM subs) AS endpoints,
        (SELECT min(f.began_at)
           FROM subs s JOIN webhook_open_incidents f ON f.subscription_id = s.id) AS failing_since,
        greatest(recent.at, (
+           SELECT max(i.last_success_at)
+             FROM (SELECT i.subscription_id, i.last_success_at FROM webhook_incidents i
+                    WHERE i.tenant = %(id)s ORDER BY i.id DESC LIMIT 1000) i
+             JOIN subs s ON s.id = i.subscription_id), (
            SELECT max(r.starts_at)
              FROM subs s
             CROSS JOIN unnest(ARRAY[1, 60]) AS l(minutes)

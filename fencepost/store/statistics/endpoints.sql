@@ -58,9 +58,11 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
 
 -- name: read_failure_streaks
 -- The time of the last success is not indexed.
--- It is exact if the success is among the newest deliveries; otherwise the rollups give its minute or hour.
+-- It is exact if the success is among the newest deliveries, or the latest incident has seen it, as during a replay.
+-- Otherwise the rollups give its minute or hour.
 SELECT o.id, f.began_at AS failing_since,
        greatest(recent.at, (
+           SELECT i.last_success_at FROM webhook_incidents i WHERE i.subscription_id = o.id ORDER BY i.id DESC LIMIT 1), (
            SELECT max(r.starts_at)
              FROM unnest(ARRAY[1, 60]) AS l(minutes)
             CROSS JOIN LATERAL (

@@ -26,7 +26,7 @@ from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
 from support.factories import publish, subscribe
 from support.receiver import Answer, Receiver
-from support.transitions import roll, track
+from support.transitions import make_failing, roll, track
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -182,6 +182,22 @@ def test_a_test_event_is_not_the_last_success(records):
         read_health_and_erasure(records.conn, get_tenant(records.conn, "acme")).last_success_at
         is None
     )
+
+
+def test_the_success_of_an_old_delivery_after_an_incident_is_known_to_the_second(records):
+    conn, sub = records.conn, records.subscription(tenant="acme").id
+    (old,) = records.deliveries(sub)
+    make_failing(records, sub)
+    records.deliveries(sub, 1000)
+    records.send(old, 200)
+    track(conn)
+    exact = records.value("SELECT updated_at FROM webhook_deliveries WHERE id = %s", old)
+    for found in (
+        endpoints.read_failure_streaks(conn, [sub])[sub].last_success_at,
+        read_health_and_erasure(conn, get_tenant(conn, "acme")).last_success_at,
+    ):
+        assert found
+        assert abs(exact - found) < timedelta(seconds=0.1)
 
 
 def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
