@@ -437,8 +437,9 @@ class BulkAction(ABC):
         return self.eligible - self.processed_count - self.skipped
 
 
-type ReplayWait = Literal["endpoint", "hold", "retry"]
-"""A paused subscription or tenant, a hold, or the retry of an ordered subscription's next event."""
+type ReplayWait = Literal["endpoint", "hold", "retry", "retry_after"]
+"""A paused subscription or tenant, a hold, the retry of an ordered subscription's next event, or
+the time that an endpoint asked for in a 429 response."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -83,7 +83,7 @@ def _confirm_and_start_action[BulkActionT: BulkAction](
         return action
     kind = type(action)
     count = ops.bulk.count_to_confirm(db, action)
-    for other in ops.bulk.list_running_actions(db, kind, _MAX_LISTED_BULK_ACTIONS):
+    for other in ops.bulk.list_competing_actions(db, action, _MAX_LISTED_BULK_ACTIONS):
         print_to_stderr(
             f"{bulk.action_kind_and_id(other)} is not finished yet; it has {other.remaining} to go."
         )

@@ -73,6 +73,7 @@ class Part:
     has_hold: bool  # whether any type is on hold
     head_waits_for: ReplayWait | None  # of an ordered subscription's next delivery
     is_endpoint_paused: bool
+    is_endpoint_resting: bool  # after a 429 with a long Retry-After
     is_removed: bool
     max_in_flight: int | None
     endpoint_rate: float | None
@@ -151,6 +152,8 @@ class Part:
             return "endpoint"
         if self.handed_over or self.has_more_now:
             return None
+        if self.is_endpoint_resting and self.waiting and not self.new_successes:
+            return "retry_after"
         if self.is_in_order:
             return self.head_waits_for if self.sending else None
         if self.has_hold and self.sending == self.on_hold and not self._waits_for_rate:

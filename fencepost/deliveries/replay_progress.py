@@ -11,6 +11,7 @@ _AWAITED: Final[Mapping[ReplayWait, str]] = {
     "endpoint": "a paused endpoint",
     "hold": "the end of a hold",
     "retry": "the retry of an earlier event",
+    "retry_after": "an endpoint that asked for a break (429 with Retry-After)",
 }
 _ESTIMATE_STEPS: Final = (  # below this many seconds: the unit, its length, and the precision
     (10, "second", 1, 1),

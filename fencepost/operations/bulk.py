@@ -65,6 +65,16 @@ def list_started_actions[BulkActionT: BulkAction](
     return bulk.list_non_draft_actions(ctx.conn, kind, limit=limit, after=after, before=before)
 
 
+def list_competing_actions[BulkActionT: BulkAction](
+    ctx: OperationContext, action: BulkActionT, maximum: int
+) -> Sequence[BulkActionT]:
+    """List the unfinished actions of a draft's kind; of replays, those to its subscriptions."""
+    others = bulk.list_running_actions(ctx.conn, type(action), maximum)
+    if not isinstance(action, Replay):
+        return others
+    return [o for o in others if replay_reports.shares_a_subscription(ctx.conn, action.id, o.id)]
+
+
 def list_running_actions[BulkActionT: BulkAction](
     ctx: OperationContext, kind: type[BulkActionT], maximum: int
 ) -> Sequence[BulkActionT]:

@@ -1,7 +1,7 @@
 """Changing the state of a subscription or a tenant. A resume can discard what has waited."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -18,6 +18,7 @@ from fencepost.operations.accounts import Shown
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.rows import read_database_time
+from fencepost.store.sending import replay_changes
 
 DISCARD_TIMEOUT_SECONDS: Final = 10.0
 """How long resuming waits for the backlog to be discarded.
@@ -81,6 +82,7 @@ def resume_subscription(
     if (discard or shown) and (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
         until = _check_paused(ctx, shown, partial(count_paused_by_subscription, ctx, sub))
         if discard:
+            replay_changes.withdraw_from(ctx.conn, [id_])
             _discard_backlog(ctx, DeliveryFilter(sub=(id_,), until=until), patience)
     with ctx.audited_transaction("subscription.resume", id_) as (conn, actor):
         return subscriptions.resume_subscription(conn, id_, actor=actor, cause=ctx.caller.cause)
@@ -100,9 +102,12 @@ def resume_tenant(
     """
     if (discard or shown) and tenants.get_tenant(ctx.conn, tenant).state == "paused":
         until = _check_paused(ctx, shown, partial(count_paused_by_tenant, ctx, tenant))
-        for subs in _active_subscriptions_in_groups(ctx, tenant) if discard else ():
-            scope = DeliveryFilter(tenant=(tenant,), sub=subs, until=until)
-            _discard_backlog(ctx, scope, patience)
+        if discard:
+            active, stopped = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
+            replay_changes.withdraw_from(ctx.conn, active)
+            for subs in _split_for_filter(active) if stopped else [()]:
+                scope = DeliveryFilter(tenant=(tenant,), sub=subs, until=until)
+                _discard_backlog(ctx, scope, patience)
     with ctx.audited_transaction("tenant.resume", tenant) as (conn, actor):
         return tenants.resume_tenant(conn, tenant, actor=actor)
 
@@ -119,13 +124,10 @@ def _check_paused(
     return until
 
 
-def _active_subscriptions_in_groups(ctx: OperationContext, tenant: str) -> list[tuple[UUID, ...]]:
-    """Return values for the filter ``sub`` that leave out those which are not active."""
-    active, stopped = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
-    if not stopped:
-        return [()]
-    starts = range(0, len(active), MAX_VALUES_PER_FILTER)
-    return [tuple(active[start : start + MAX_VALUES_PER_FILTER]) for start in starts]
+def _split_for_filter(ids: Sequence[UUID]) -> list[tuple[UUID, ...]]:
+    """Return groups that each fit into the filter ``sub``."""
+    starts = range(0, len(ids), MAX_VALUES_PER_FILTER)
+    return [tuple(ids[start : start + MAX_VALUES_PER_FILTER]) for start in starts]
 
 
 def _discard_backlog(ctx: OperationContext, scope: DeliveryFilter, max_wait_seconds: float) -> None:

@@ -137,10 +137,10 @@ class Discard(Bulk, WithUnsent):
 
 
 type ReplayWait = Annotated[
-    Literal["endpoint", "hold", "retry"] | None,
+    Literal["endpoint", "hold", "retry", "retry_after"] | None,
     Meta(
-        description="why nothing can be sent for now: a paused endpoint, a hold, or an ordered"
-        " subscription's retry of an earlier event"
+        description="why nothing can be sent for now: a paused endpoint, a hold, an ordered"
+        " subscription's retry of an earlier event, or the `Retry-After` of an endpoint's 429"
     ),
 ]
 

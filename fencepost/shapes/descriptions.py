@@ -139,7 +139,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
     "remaining": "eligible deliveries that it has not reached yet",
     "removed_at": "when it was removed",
     "replay_id": "the bulk replay's id",
-    "replayed": "deliveries that were replayed",
+    "replayed": "deliveries that a replay has sent again",
     "request_id": "identifies the request in the server log",
     "requeued": "deliveries that it has put back in the queue",
     "resource": "the resource to ask for",

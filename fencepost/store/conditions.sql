@@ -105,8 +105,8 @@ AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
 -- name: ends_no_replay(row)
 -- Whether the attempt that this trail row ends is not one that a replay asked for.
 (SELECT e.state FROM webhook_delivery_attempts e
-  WHERE e.delivery_id = {row}.delivery_id AND e.seq < {row}.seq - 1 AND e.state IN ('ATTEMPTED', 'REPLAYED')
-    AND ({is_brought_forward(e)}) IS NOT TRUE
+  WHERE e.delivery_id = {row}.delivery_id AND e.seq < {row}.seq - 1
+    AND e.state IN ('ATTEMPTED', 'REPLAYED', 'WITHDRAWN') AND ({is_brought_forward(e)}) IS NOT TRUE
   ORDER BY e.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED'
 
 -- name: earlier_outcome(row)

@@ -155,7 +155,8 @@ a.state = 'RETRIED' AND b.state = 'FAILED' AND ({is_local_error(b)}) IS NOT TRUE
 a.state = 'DLQ' AND b.state NOT IN ('DISCARDED', 'WITHDRAWN')
 
 -- name: is_counted_as_replayed
-a.state = 'REPLAYED' AND ({is_brought_forward(a)}) IS NOT TRUE
+a.seq > 5 AND a.state NOT IN ('LEASED', 'ATTEMPTED', 'RETRIED', 'DLQ')
+AND b.state = 'ATTEMPTED' AND ({is_local_error(a)}) IS NOT TRUE AND NOT ({ends_no_replay(a)})
 
 -- name: is_counted_as_retried
 -- The first line only saves lookups: no such row follows an attempt, and no retry ends so early.

@@ -39,7 +39,6 @@ CREATE TABLE webhook_replay_queue (
     delivery_id uuid NOT NULL,
     event_type text NOT NULL,
     moved_in xid8 NOT NULL,
-    handed_over_at timestamptz,
     attempt_count integer,
     fencing_token bigint,
     former_state text,

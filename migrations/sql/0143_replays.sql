@@ -30,11 +30,11 @@ ALTER TABLE webhook_replay_outcomes ALTER subscription_id SET NOT NULL;
 -- What an unfinished replay has requeued, and no worker has attempted yet, counts as handed over.
 -- The trail tells what it was before. A delivery that a backfill made has no such row.
 INSERT INTO webhook_replay_queue
-       (replay_id, subscription_id, is_handed_over, place, delivery_id, event_type, moved_in, handed_over_at,
+       (replay_id, subscription_id, is_handed_over, place, delivery_id, event_type, moved_in,
         attempt_count, fencing_token, former_state, former_lane, former_due_at, former_dead_at, former_dead_reason,
         former_discarded_at, former_updated_at)
 SELECT r.id, d.subscription_id, true, CASE WHEN d.is_ordered THEN coalesce(d.position, 9223372036854775807) ELSE 0 END,
-       d.id, d.event_type, coalesce(former.written_in::text::xid8, d.moved_in), d.updated_at,
+       d.id, d.event_type, coalesce(former.written_in::text::xid8, d.moved_in),
        d.attempt_count, d.fencing_token, former.state, d.lane,
        CASE former.state WHEN 'RETRIED' THEN coalesce((former.detail ->> 'due_at')::timestamptz, former.created_at) END,
        CASE former.state WHEN 'DLQ' THEN former.created_at END,
@@ -66,22 +66,16 @@ UPDATE webhook_replays r
        sending = (SELECT count(*) FROM webhook_replay_queue q WHERE q.replay_id = r.id)
  WHERE r.state IN ('RUNNING', 'PAUSED') OR r.next_batch_at IS NOT NULL;
 
-CREATE FUNCTION webhook_withdraw_unsent(replay uuid) RETURNS void
+CREATE FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[] DEFAULT '{}') RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET enable_seqscan = off SET jit = off AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
 BEGIN
     WITH
-    -- A part's deliveries get five seconds to start, which spares most trails these rows, unless the endpoint fails.
-    -- Then they are all withdrawn together, so that none overtakes an earlier one.
     stopped AS MATERIALIZED (
         SELECT p.subscription_id FROM webhook_replays r JOIN webhook_replay_parts p ON p.replay_id = r.id
          WHERE r.id = replay AND p.sending > 0
-           AND (p.paused_reason IS NOT NULL
-                OR r.state <> 'RUNNING'
-                   AND (SELECT min(q.handed_over_at) FROM webhook_replay_queue q
-                         WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over)
-                       <= moment - interval '5 seconds')
+           AND (r.state <> 'RUNNING' OR p.paused_reason IS NOT NULL OR p.subscription_id = ANY (also_from))
     ),
     unsent AS MATERIALIZED (
         SELECT q.*, d.delivery_row
@@ -129,6 +123,29 @@ BEGIN
     -- webhook_note_replayed counts each as passed on, because it no longer names the replay.
     INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, withdrawn)
     SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m;
+END $$;
+
+CREATE FUNCTION webhook_withdraw_from(subscriptions uuid[]) RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS $$
+DECLARE
+    allowed CONSTANT uuid[] := ARRAY(SELECT s FROM unnest(subscriptions) s
+                                      WHERE fencepost_tenant() IS NULL OR fencepost_owns_subscription(s));
+    replay uuid;
+BEGIN
+    FOR replay IN
+        SELECT r.id FROM webhook_replays r
+         WHERE (r.state = 'RUNNING' OR r.next_batch_at IS NOT NULL)
+           AND EXISTS (SELECT FROM webhook_replay_parts p
+                        WHERE p.replay_id = r.id AND p.subscription_id = ANY (allowed) AND p.next_batch_at IS NOT NULL)
+         ORDER BY r.id
+           FOR NO KEY UPDATE
+    LOOP
+        PERFORM webhook_withdraw_unsent(replay, allowed);
+        -- The front is not known until the part's next turn.
+        UPDATE webhook_replay_parts p
+           SET front_position = 0, front_id = '00000000-0000-0000-0000-000000000000', next_batch_at = '-infinity'
+         WHERE p.replay_id = replay AND p.subscription_id = ANY (allowed) AND p.sending > 0;
+    END LOOP;
 END $$;
 
 CREATE FUNCTION webhook_follow_replay() RETURNS trigger

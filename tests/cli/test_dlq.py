@@ -122,6 +122,9 @@ def test_without_a_worker_the_replay_waits_and_says_so(
     first = records.value("SELECT id FROM webhook_replays")
     again = fencepost.run("dlq", "replay", "--yes")
     assert f"Replay {first} is not finished yet; it has 2 to go." in again.stderr
+    records.dead(records.subscription("other").id, 1)
+    unrelated = fencepost.run("dlq", "replay", "--subscription", "other", "--yes")
+    assert "is not finished yet" not in unrelated.stderr
 
 
 @pytest.mark.parametrize(

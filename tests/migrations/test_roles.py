@@ -164,7 +164,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
             "webhook_listen", "webhook_closed_types",
             "webhook_closed_periods", "webhook_read_environment", "webhook_has_older_publisher",
-            "webhook_is_restored", "webhook_is_withheld",
+            "webhook_is_restored", "webhook_is_withheld", "webhook_withdraw_from",
             "webhook_is_compressing", "webhook_set_portal_contact", "webhook_tenant_since",
         },
     }  # fmt: skip
@@ -181,6 +181,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
         "webhook_set_portal_contact",  # as a member of the tenants' role
         "webhook_tenant_since",
         "webhook_is_withheld",
+        "webhook_withdraw_from",
         "webhook_read_environment",
         "webhook_is_restored",
         "webhook_oldest_transaction",

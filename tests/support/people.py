@@ -261,6 +261,7 @@ class People:
 
     def _discard_what_waits(self, endpoints):
         ledger = self.ledger
+        self.world.follow_replays()  # what a replay had handed over was taken back first
         for each in endpoints:
             ledger.give_up(each, ledger.at(each, "held"))
             for test in each.tests.values():

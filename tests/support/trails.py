@@ -244,6 +244,7 @@ class ExpectedStats:
         for before, after in pairwise(trail):
             was_replay = is_replay
             is_replay = _is_replay(after) or (is_replay and before.state != State.ATTEMPTED)
+            is_replay &= after.state != Fact.WITHDRAWN
             if within and not within.since <= after.created_at < within.until:
                 continue
             is_tried = any(map(_is_counted_outcome, trail[: after.seq - 1]))
@@ -266,7 +267,7 @@ class ExpectedStats:
             return
         self.counts["received"] += after.state == State.ENCRYPTED
         self.counts["attempts"] += after.state == State.ATTEMPTED
-        self.counts["replayed"] += _is_replay(after)
+        self.counts["replayed"] += is_replay and before.state == State.ATTEMPTED
         for fact in (Fact.FAILED, Fact.DISCARDED):
             self.counts[fact.lower()] += after.state == fact
         self.counts["lease_expiries"] += after.state == Fact.LEASE_EXPIRED

@@ -39,6 +39,7 @@ from fencepost.store.history.audit import (
 from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
+from fencepost.store.sending import replay_changes
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, OAuth2Client
@@ -384,6 +385,7 @@ def resume_subscription(
     cause: ChangeCause = ChangeCause.OPERATOR,
 ) -> Subscription:
     """Turn a subscription on, and release its held deliveries."""
+    replay_changes.end_waits(conn, subscription_id)
     previous = lock_subscription(conn, subscription_id)
     change = find_change(SubscriptionState.ACTIVE, cause)
     resumed = _change_state(conn, _SQL.resume_subscription, subscription_id, change)
@@ -400,6 +402,7 @@ def remove_subscription(
     cause: ChangeCause = ChangeCause.OPERATOR,
 ) -> Subscription:
     """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
+    replay_changes.end_own_pauses(conn, subscription_id)
     lock_subscription(conn, subscription_id)
     change = find_change(SubscriptionState.REMOVED, cause)
     removed = _change_state(conn, _SQL.remove_subscription, subscription_id, change)

@@ -38,6 +38,7 @@ from fencepost.store.lists import fetch_page
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import refusals
 from fencepost.store.rows import fetch_all, fetch_one, fetch_value
+from fencepost.store.sending import replay_changes
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.subscriptions.spec import parse_tenant_limits
@@ -201,6 +202,7 @@ def pause_tenant(
 
 def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     """End a tenant's pause, if any. Subscriptions that were paused separately stay paused."""
+    replay_changes.end_waits(conn)
     current = lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is None:
         return current

@@ -201,10 +201,10 @@ made AS (
 ),
 handed_over AS (
     INSERT INTO webhook_replay_queue
-           (replay_id, subscription_id, is_handed_over, place, delivery_id, event_type, moved_in, handed_over_at,
+           (replay_id, subscription_id, is_handed_over, place, delivery_id, event_type, moved_in,
             attempt_count, fencing_token)
-    SELECT %(replay_id)s, %(subscription_id)s, true, m.position, m.id, m.event_type, m.moved_in, t.now, 0, 0
-      FROM made m CROSS JOIN t
+    SELECT %(replay_id)s, %(subscription_id)s, true, m.position, m.id, m.event_type, m.moved_in, 0, 0
+      FROM made m
 ),
 -- The trail's rows get the current time, so that the event's age does not count as a delivery delay.
 trail AS (

@@ -12,7 +12,7 @@ from fencepost.errors import ConflictError
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
-from fencepost.store.sending import deferrals
+from fencepost.store.sending import deferrals, replay_changes
 
 _SQL: Final = load_named_statements("sending/holds.sql")
 
@@ -44,6 +44,7 @@ def add_hold(conn: Connection[Any], types: list[str], reason: str, *, actor: str
 
 def release_hold(conn: Connection[Any], hold: Hold, *, actor: str) -> Hold:
     """Release a hold, unless somebody has just done so."""
+    replay_changes.end_waits(conn)
     if conn.execute(_SQL.release_hold, {"id": hold.id, "actor": actor}).rowcount:
         params = {"event_types": hold.event_types}
         log_single_object_action(conn, actor, "hold.release", hold.id, params)

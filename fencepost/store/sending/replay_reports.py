@@ -10,7 +10,7 @@ from psycopg.rows import scalar_row
 from fencepost.deliveries.replay_progress import ReplayFailureCause
 from fencepost.models import ShareOfReplay
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all
+from fencepost.store.rows import fetch_all, fetch_value
 
 _SQL = load_named_statements("sending/replay_reports.sql")
 
@@ -20,6 +20,11 @@ _LOOKS_FOR_LATEST: Final = 2500
 def count_failure_causes(conn: Connection[Any], replay_id: UUID) -> Sequence[ReplayFailureCause]:
     """Group what failed again by its cause, the most frequent first."""
     return fetch_all(conn, ReplayFailureCause, _SQL.count_failure_causes, {"id": replay_id})
+
+
+def shares_a_subscription(conn: Connection[Any], replay_id: UUID, other_id: UUID) -> bool:
+    """Return whether the other replay has more to send to a subscription of this one."""
+    return bool(fetch_value(conn, _SQL.shares_a_subscription, {"id": replay_id, "other": other_id}))
 
 
 def list_latest_delivery_ids(conn: Connection[Any], replay_id: UUID, limit: int) -> list[UUID]:

@@ -15,6 +15,11 @@ SELECT d.last_status AS status,
  GROUP BY 1, 2
  ORDER BY count(*) DESC, 1, 2
 
+-- name: shares_a_subscription
+SELECT EXISTS (SELECT FROM webhook_replay_parts p
+                 JOIN webhook_replay_parts o ON o.replay_id = %(other)s AND o.subscription_id = p.subscription_id
+                WHERE p.replay_id = %(id)s AND o.next_batch_at IS NOT NULL)
+
 -- name: list_latest_delivery_ids
 -- No index has the time of the last change. So this looks at what is in flight,
 -- and at both ends of the replay, since it may go in either direction.

@@ -14,6 +14,7 @@ from uuid import UUID
 import msgspec
 from psycopg import Connection, sql
 
+from fencepost.deliveries.probes import PROBE_INTERVAL
 from fencepost.deliveries.replay_pacing import (
     AUTO_PAUSE_SAMPLE_SIZE,
     RECHECK_INTERVAL,
@@ -100,6 +101,7 @@ def _take_due_parts(conn: Connection[Any], replay: Replay) -> Sequence[Part]:
         "parts": MAX_DUE_PARTS_PER_TURN,
         "recent": AUTO_PAUSE_SAMPLE_SIZE,
         "failures": Replay.max_failures,
+        "claims_rest": PROBE_INTERVAL,
     }
     return fetch_all(conn, Part, _SQL.take_due_parts, params)
 

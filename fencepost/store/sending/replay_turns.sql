@@ -100,6 +100,11 @@ SELECT p.subscription_id, p.eligible, p.listed, p.requeued - l.withdrawn AS requ
          WHERE o.is_in_order AND d.subscription_id = p.subscription_id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
          ORDER BY d.position, d.id LIMIT 1) AS head_waits_for,
        (s.removed_at IS NULL AND {is_sending_paused}) IS TRUE AS is_endpoint_paused,
+       -- Workers claim nothing for up to a minute after a 429. A rest of a few seconds is only a slow pace.
+       (SELECT i.rests_until > t.now + interval '10 seconds' AND i.last_failure_at > t.now - %(claims_rest)s
+               AND (i.last_success_at > i.last_failure_at) IS NOT TRUE AND {follows_endpoint_health}
+          FROM webhook_incidents i WHERE i.subscription_id = p.subscription_id AND i.closed_at IS NULL) IS TRUE
+       AS is_endpoint_resting,
        s.id IS NULL OR s.removed_at IS NOT NULL AS is_removed,
        CASE WHEN s.ordered THEN 1 ELSE s.max_in_flight END AS max_in_flight, s.rate_limit_per_second AS endpoint_rate
   FROM looked l
@@ -152,8 +157,7 @@ sorted AS MATERIALIZED (
 ),
 noted AS (
     UPDATE webhook_replay_queue q
-       SET is_handed_over = true, handed_over_at = (SELECT now FROM t),
-           attempt_count = r.attempt_count, fencing_token = r.fencing_token,
+       SET is_handed_over = true, attempt_count = r.attempt_count, fencing_token = r.fencing_token,
            former_state = r.current_state, former_lane = r.lane, former_due_at = r.due_at,
            former_first_attempt_at = r.first_attempt_at, former_dead_at = r.dead_at, former_dead_reason = r.dead_reason,
            former_discarded_at = r.discarded_at, former_replay_id = r.replay_id, former_updated_at = r.updated_at

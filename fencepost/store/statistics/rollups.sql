@@ -182,9 +182,10 @@ step AS MATERIALIZED (
            CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AND (p.seq <= 5 OR {ends_no_replay(p)})
                 THEN coalesce((SELECT {retry_cause_cell} FROM {earlier_outcome(p)} WHERE p.last_note <> '1'), 0)
            END AS cause,
-           p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
+           p.last_state = 'DISCARDED' AS by_operator,
+           p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AS ends_attempt, count(*) AS count
       FROM pair p
-     GROUP BY 1, 2, 3, 4, 5
+     GROUP BY 1, 2, 3, 4, 5, 6
 ),
 cell AS MATERIALIZED (
     SELECT * FROM plain
@@ -202,6 +203,10 @@ cell AS MATERIALIZED (
 ),
 happened AS (
     SELECT s.subscription_id, s.minute, s.state, s.cause > 0 AS was_retry, s.by_operator, s.count FROM step s
+    UNION ALL
+    -- A replay counts once it was sent, because it can be withdrawn until then.
+    SELECT s.subscription_id, s.minute, 'replay_sent', NULL, false, s.count FROM step s
+     WHERE s.ends_attempt AND s.cause IS NULL
     UNION ALL
     SELECT p.subscription_id, p.minute,
            CASE p.cell / {width} WHEN {ingest} THEN 'ENCRYPTED'
@@ -226,7 +231,7 @@ counted AS MATERIALIZED (
            coalesce(sum(h.count) FILTER (WHERE h.state = 'FAILED'), 0) AS failed,
            coalesce(sum(h.count) FILTER (WHERE h.state = 'LEASE_EXPIRED'), 0) AS lease_expiries,
            coalesce(sum(h.count) FILTER (WHERE h.state = 'DLQ' AND NOT h.by_operator), 0) AS dead,
-           coalesce(sum(h.count) FILTER (WHERE h.state = 'REPLAYED'), 0) AS replayed,
+           coalesce(sum(h.count) FILTER (WHERE h.state = 'replay_sent'), 0) AS replayed,
            coalesce(sum(h.count) FILTER (WHERE h.state = 'DISCARDED'), 0) AS discarded,
            coalesce(sum(h.count) FILTER (WHERE h.state = 'fenced'), 0) AS fenced
       FROM happened h

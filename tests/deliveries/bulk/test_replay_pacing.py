@@ -15,6 +15,7 @@ from fencepost.deliveries.replay_pacing import (
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Replay
+from fencepost.store.configuration import subscriptions
 from fencepost.store.history import expiry
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.verify import verify_database
@@ -52,6 +53,9 @@ class Run:
         stop_time(self.conn, self._now)
         while self._step() == 0:
             pass
+        return self.read()
+
+    def read(self):
         replay = bulk.get_bulk_action(self.conn, Replay, self.id)
         for each in (replay, *self.parts().values()):
             assert sum(astuple(each.progress)) == each.eligible
@@ -207,6 +211,10 @@ def test_an_endpoint_that_breaks_midway_is_spared_the_rest_of_its_window(records
         records.send(id_, 404)
     replay = run.wait(0)
     assert (replay.state, astuple(replay.progress)) == ("PAUSED", (0, 41, 0, 19, 0))
+    with records.conn.transaction(), acting_as(records.conn, "dashboard"):
+        subscriptions.remove_subscription(records.conn, sub, actor=DANA)
+    replay = run.wait(0)
+    assert (replay.state, replay.skipped) == ("DONE", 19)
 
 
 @pytest.mark.parametrize("verb", ["pause", "cancel"])
@@ -217,7 +225,9 @@ def test_what_a_stopped_replay_has_not_sent_is_as_it_was(records, run, verb):
     records.attempt(lease := records.claim(retrying))
     records.settle(lease, 503, delay=9000)
     transitions.roll(records.conn)
-    counted = "SELECT ARRAY[sum(delivered), sum(dead)] FROM webhook_rollups WHERE minutes = 1"
+    counted = """
+        SELECT ARRAY[sum(delivered), sum(dead), sum(replayed)] FROM webhook_rollups WHERE minutes = 1
+    """
     before, figures = stored(records), records.value(counted)
     run.start(state=["dlq", "delivered", "retried"])
     assert len(run.waiting(sub)) == 4
@@ -239,7 +249,6 @@ def test_cancel_withdraws_without_a_worker_and_leaves_what_was_attempted(records
     sub = dead(records, "shop", 10)
     run.start()
     failed, in_flight, unsent, _ = run.waiting(sub)
-    run.wait(60)
     records.send(failed, 503)
     records.attempt(records.claim(in_flight))
     run.press("cancel")
@@ -262,7 +271,9 @@ def test_a_replay_waits_for_a_paused_endpoint_and_keeps_no_dead_letter_from_expi
         )
         expiry.discard_old_dead_letters(records.conn, keep=timedelta(seconds=50))
         assert records.value("SELECT count(discarded_at) FROM webhook_deliveries") == 3
-    records.conn.execute(pause, ("active", None, None))
+    with records.conn.transaction(), acting_as(records.conn, "dashboard"):
+        subscriptions.resume_subscription(records.conn, sub, actor=DANA)
+    assert not run.read().is_only_waiting
     assert not run.wait(1).is_only_waiting
     assert run.answer(sub) == 3
 
@@ -280,7 +291,8 @@ def test_types_on_hold_are_passed_over_until_the_hold_ends(records, run):
     assert run.wait(1).waits_for == "hold"
     with records.conn.transaction():
         holds.release_hold(records.conn, hold, actor=DANA)
-    assert run.wait(1).waits_for is None
+    assert run.read().waits_for is None
+    assert run.wait(0).waits_for is None
     assert run.answer(sub) + run.answer(sub) == 6
 
 

@@ -102,3 +102,24 @@ def test_newer_event_says_that_it_waits_for_a_replay_and_goes_on_once_that_stops
         world.replays.stop(replay, verb)
         world.send()
         assert [owed.state for owed in shop.owed.values()] == ["dead", "dead", "arrived"]
+
+
+@pytest.mark.parametrize("who", ["subscription", "tenant"])
+def test_discarding_what_waited_in_a_pause_takes_nothing_from_a_replay(new_world, who):
+    rng = random.Random(0)
+    with new_world() as world:
+        people = People(world)
+        people.add_endpoint(0, "plain")
+        shop = people.slots[0]
+        people.reject(shop, rng, 10)
+        world.receivers[shop] = Receiver()
+        people.replay_all()
+        world.simulation.feed_replays()
+        world.follow_replays()
+        assert world.ledger.at(shop, "waiting")
+
+        path = f"/subscriptions/{shop.id}" if who == "subscription" else f"/tenants/{shop.tenant}"
+        people.calls.post(f"{path}/pause", json={})
+        people.calls.post(f"{path}/resume", json={"waiting": "discard"})
+        world.tick()
+        assert [owed.state for owed in shop.owed.values()] == ["arrived"] * 10

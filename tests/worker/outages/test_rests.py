@@ -6,6 +6,7 @@ from itertools import pairwise
 import pytest
 
 from fencepost.models import AttemptResult
+from support import transitions
 from support.outages import HOUR, OK
 
 pytestmark = pytest.mark.slow
@@ -43,6 +44,24 @@ def test_rest_ends_at_its_time(receivers, seconds, probes):
     first, *later = (each.at for each in receivers.requests)
     assert sum(at < first + timedelta(seconds=seconds) for at in later) == probes
     assert receivers.requests_by_event.keys() == set(events)
+
+
+def test_a_replay_says_that_it_waits_for_a_rest_and_is_tried_within_a_minute(receivers):
+    receivers.add()
+    receivers.answer(AttemptResult(422))
+    dead = receivers.publish(2)
+    receivers.run(6, every=3)
+    ask_to_wait(receivers, HOUR)
+    receivers.answer(OK)
+    root = receivers.simulation.root
+    transitions.start(root, transitions.draft(root, state=["dlq"]))
+    for _ in range(2):
+        receivers.simulation.feed_replays()
+        receivers.run(2, every=2)
+    assert not receivers.arrivals
+    assert receivers.column("SELECT waits_for FROM webhook_replays") == ["retry_after"]
+    receivers.run(60, every=20)
+    assert receivers.arrivals.keys() >= set(dead)
 
 
 def test_a_wait_for_a_short_rest_is_not_blamed_on_the_concurrency_limit(receivers):
