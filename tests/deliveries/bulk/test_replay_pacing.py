@@ -226,7 +226,8 @@ def test_what_a_stopped_replay_has_not_sent_is_as_it_was(records, run, verb):
     records.settle(lease, 503, delay=9000)
     transitions.roll(records.conn)
     counted = """
-        SELECT ARRAY[sum(delivered), sum(dead), sum(replayed)] FROM webhook_rollups WHERE minutes = 1
+        SELECT ARRAY[sum(delivered), sum(dead), sum(replayed)]
+          FROM webhook_rollups WHERE minutes = 1
     """
     before, figures = stored(records), records.value(counted)
     run.start(state=["dlq", "delivered", "retried"])

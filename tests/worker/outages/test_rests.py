@@ -5,9 +5,12 @@ from itertools import pairwise
 
 import pytest
 
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import State
 from fencepost.models import AttemptResult
-from support import transitions
+from fencepost.store.sending import replays
 from support.outages import HOUR, OK
+from support.transitions import DANA
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +57,9 @@ def test_a_replay_says_that_it_waits_for_a_rest_and_is_tried_within_a_minute(rec
     ask_to_wait(receivers, HOUR)
     receivers.answer(OK)
     root = receivers.simulation.root
-    transitions.start(root, transitions.draft(root, state=["dlq"]))
+    with root.transaction():
+        draft = replays.draft_replay(root, DeliveryFilter(state=(State.DLQ,)), actor=DANA)
+        replays.start_replay(root, draft.id, actor=DANA, reason="repaired")
     for _ in range(2):
         receivers.simulation.feed_replays()
         receivers.run(2, every=2)
