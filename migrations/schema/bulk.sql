@@ -178,7 +178,6 @@ CREATE TABLE webhook_replay_queue (
     delivery_id uuid NOT NULL,
     event_type text NOT NULL,
     moved_in xid8 NOT NULL,
-    handed_over_at timestamp with time zone,
     attempt_count integer,
     fencing_token bigint,
     former_state text,
@@ -198,7 +197,7 @@ GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_replay_queue TO fencepost_wor
 
 
 -- Puts back what the stopped parts of a replay have handed over, and no worker has attempted.
-CREATE FUNCTION webhook_withdraw_unsent(replay uuid) RETURNS void
+CREATE FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[] DEFAULT '{}'::uuid[]) RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     SET enable_seqscan TO 'off'
@@ -208,16 +207,10 @@ DECLARE
     moment CONSTANT timestamptz := fencepost_now();
 BEGIN
     WITH
-    -- A part's deliveries get five seconds to start, which spares most trails these rows, unless the endpoint fails.
-    -- Then they are all withdrawn together, so that none overtakes an earlier one.
     stopped AS MATERIALIZED (
         SELECT p.subscription_id FROM webhook_replays r JOIN webhook_replay_parts p ON p.replay_id = r.id
          WHERE r.id = replay AND p.sending > 0
-           AND (p.paused_reason IS NOT NULL
-                OR r.state <> 'RUNNING'
-                   AND (SELECT min(q.handed_over_at) FROM webhook_replay_queue q
-                         WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over)
-                       <= moment - interval '5 seconds')
+           AND (r.state <> 'RUNNING' OR p.paused_reason IS NOT NULL OR p.subscription_id = ANY (also_from))
     ),
     unsent AS MATERIALIZED (
         SELECT q.*, d.delivery_row
@@ -266,11 +259,41 @@ BEGIN
     INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, withdrawn)
     SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m;
 END $$;
-REVOKE ALL ON FUNCTION webhook_withdraw_unsent(replay uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_withdraw_unsent(replay uuid) TO fencepost_worker;
+REVOKE ALL ON FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[]) TO fencepost_worker;
 
 
--- Does that when a replay's state changes, and makes it due for a worker's turn.
+-- Does that for all replays to some subscriptions, before their waiting deliveries are discarded.
+CREATE FUNCTION webhook_withdraw_from(subscriptions uuid[]) RETURNS void
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    allowed CONSTANT uuid[] := ARRAY(SELECT s FROM unnest(subscriptions) s
+                                      WHERE fencepost_tenant() IS NULL OR fencepost_owns_subscription(s));
+    replay uuid;
+BEGIN
+    FOR replay IN
+        SELECT r.id FROM webhook_replays r
+         WHERE (r.state = 'RUNNING' OR r.next_batch_at IS NOT NULL)
+           AND EXISTS (SELECT FROM webhook_replay_parts p
+                        WHERE p.replay_id = r.id AND p.subscription_id = ANY (allowed) AND p.next_batch_at IS NOT NULL)
+         ORDER BY r.id
+           FOR NO KEY UPDATE
+    LOOP
+        PERFORM webhook_withdraw_unsent(replay, allowed);
+        -- The front is not known until the part's next turn.
+        UPDATE webhook_replay_parts p
+           SET front_position = 0, front_id = '00000000-0000-0000-0000-000000000000', next_batch_at = '-infinity'
+         WHERE p.replay_id = replay AND p.subscription_id = ANY (allowed) AND p.sending > 0;
+    END LOOP;
+END $$;
+REVOKE ALL ON FUNCTION webhook_withdraw_from(subscriptions uuid[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_withdraw_from(subscriptions uuid[]) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_withdraw_from(subscriptions uuid[]) TO fencepost_tenant;
+
+
+-- Withdraws when a replay's state changes, and makes it due for a worker's turn.
 CREATE FUNCTION webhook_follow_replay() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
