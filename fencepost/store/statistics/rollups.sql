@@ -126,9 +126,8 @@ told AS MATERIALIZED (
       FROM concerned c
      CROSS JOIN LATERAL (
            SELECT a.seq, a.created_at,
-                  -- Rename these kinds of row, so that they are not counted as failures, replays, successes or deaths.
+                  -- Rename these kinds of row, so that they are not counted as failures or replays.
                   CASE WHEN {is_local_error(a)} THEN 'our_failure' WHEN {is_brought_forward(a)} THEN 'brought_forward'
-                       WHEN a.state <> 'RETRIED' AND {is_restored(a)} THEN 'restored'
                        ELSE a.state END AS state,
                   (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
                   OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
@@ -154,7 +153,7 @@ pair AS MATERIALIZED (
 ),
 finish AS MATERIALIZED (
     SELECT p.* FROM pair p
-     WHERE p.state = 'DELIVERED' OR (p.state = 'DLQ' AND p.last_state <> 'DISCARDED')
+     WHERE p.state IN ('DELIVERED', 'DLQ') AND p.last_state NOT IN ('DISCARDED', 'WITHDRAWN')
 ),
 -- The durations to count: from each new trail row's predecessor to that row,
 -- split by timeline.SEGMENT_KIND_RULES, and the total time of finished deliveries.
@@ -185,6 +184,7 @@ step AS MATERIALIZED (
            p.last_state = 'DISCARDED' AS by_operator,
            p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AS ends_attempt, count(*) AS count
       FROM pair p
+     WHERE p.last_state <> 'WITHDRAWN'   -- a former state that is put back is no new success or death
      GROUP BY 1, 2, 3, 4, 5, 6
 ),
 cell AS MATERIALIZED (

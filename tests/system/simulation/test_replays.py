@@ -76,7 +76,12 @@ def test_ordered_endpoint_gets_a_replay_and_a_backfill_in_order_before_newer_eve
         got = [
             each for each in world.simulation.witness.requests[earlier:] if "shop" in each.target
         ]
-        assert [each.header("webhook-id") for each in got] == list(shop.owed)
+        # Of events from one instant that no subscription got, only the ids give an order.
+        in_order = sorted(
+            shop.owed.values(),
+            key=lambda owed: (owed.event.at, owed.event.id if owed.was_backfilled else ""),
+        )
+        assert [each.header("webhook-id") for each in got] == [owed.event.id for owed in in_order]
 
 
 @pytest.mark.parametrize("verb", ["pause", "cancel"])
