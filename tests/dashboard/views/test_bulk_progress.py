@@ -179,10 +179,13 @@ def test_a_resumed_replay_skips_at_once_what_was_sent_meanwhile(operator, post, 
             )
 
     take_turn()
+    query = "SELECT replay_id FROM webhook_deliveries WHERE id = %s"
+    rest = [id_ for id_ in dead if not records.value(query, id_)]
+    for id_ in set(dead) - set(rest):
+        records.send(id_, 200)
     post(operator, f"{url}/pause")
-    for id_ in dead:
-        if not records.value("SELECT replay_id FROM webhook_deliveries WHERE id = %s", id_):
-            post(operator, f"/deliveries/{id_}/replay", reason="by hand")
+    for id_ in rest:
+        post(operator, f"/deliveries/{id_}/replay", reason="by hand")
         records.send(id_, 200)
     post(operator, f"{url}/resume")
     take_turn()

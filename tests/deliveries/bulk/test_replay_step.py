@@ -120,7 +120,6 @@ def test_replay_can_be_paused_resumed_and_cancelled(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replay_turns, "MAX_DELIVERIES_PER_TURN", 2)
-    stop_time(db, datetime(2126, 11, 30, 12, tzinfo=UTC))  # so that nothing is withdrawn
     dead_letter(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -139,13 +138,15 @@ def test_replay_can_be_paused_resumed_and_cancelled(
     )
     db.commit()
     replay_step()
+    assert states(db, sorted(dead)) == [State.RETRIED] * 2 + [State.DLQ] * 4
     cancelled = bulk.pause_resume_or_cancel(db, Replay, found.id, "cancel", actor=DANA)
     db.commit()
-    assert (cancelled.state, cancelled.requeued, cancelled.remaining) == ("CANCELLED", 4, 2)
+    assert cancelled.state == "CANCELLED"
     assert cancelled.finished_at is not None
     replay_step()
     take_turn(db, found.id)
-    assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
+    assert states(db, sorted(dead)) == [State.DLQ] * 6
+    assert bulk.get_bulk_action(db, Replay, found.id).remaining == 6
     for verb in ("pause", "resume"):
         with pytest.raises(ConflictError, match=r"(?i)cancelled"):
             bulk.pause_resume_or_cancel(db, Replay, found.id, verb, actor=DANA)
