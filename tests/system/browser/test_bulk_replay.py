@@ -194,7 +194,7 @@ def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
         "SELECT delivered = requeued FROM webhook_replays WHERE id = %s", replay))  # fmt: skip
     done = records.value(requeued, replay)
     late = f"{TRAIL} WHERE a.state = 'REPLAYED' AND d.replay_id = %s"
-    assert records.value(f"SELECT count(*) FROM {late}", replay) == done
+    assert records.value(f"SELECT count(DISTINCT d.id) FROM {late}", replay) == done
     lasted = records.value(f"SELECT max(a.created_at) FROM {late}", replay) - told_at
     assert lasted.total_seconds() < 2
     expect(page.get_by_test_id("replay-arrived")).to_have_text(str(done))
