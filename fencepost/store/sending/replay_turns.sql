@@ -229,9 +229,12 @@ parts AS MATERIALIZED (
     SELECT sum(p.requeued) AS all_requeued, sum(p.skipped) AS all_skipped, sum(p.sending) AS all_sending,
            count(p.next_batch_at) AS unfinished, count(p.paused_reason) AS paused, min(p.paused_reason) AS a_reason,
            count(p.waits_for) AS waiting, min(p.waits_for) AS a_wait, min(p.next_batch_at) AS due_at,
-           max((p.eligible - p.requeued - p.skipped + p.sending) / p.pace)
-               FILTER (WHERE p.next_batch_at IS NOT NULL AND p.paused_reason IS NULL AND p.waits_for IS NULL
-                         AND p.pace > 1e-6) AS longest
+           -- A window that still grows says little about the pace. So a part's time is unknown (infinite)
+           -- until twice as many of its deliveries have ended as are under way.
+           nullif(max(CASE WHEN p.pace > 1e-6 AND p.requeued - p.sending >= 2 * p.sending
+                           THEN (p.eligible - p.requeued - p.skipped + p.sending) / p.pace ELSE 'infinity' END)
+                      FILTER (WHERE p.next_batch_at IS NOT NULL AND p.paused_reason IS NULL AND p.waits_for IS NULL),
+                  'infinity') AS longest
       FROM webhook_replay_parts p WHERE p.replay_id = %(replay_id)s
 ),
 decided AS MATERIALIZED (

@@ -165,11 +165,26 @@ def test_a_replay_runs_until_its_last_attempt_has_ended_but_not_for_retries(reco
     records.attempt(lease)
     replay = run.wait(1)
     assert (replay.state, astuple(replay.progress)) == ("RUNNING", (0, 1, 1, 0, 0))
-    assert replay.seconds_left == pytest.approx(2, abs=0.1)
     records.settle(lease, 200)
     replay = run.wait(0)
     assert (replay.state, astuple(replay.progress)) == ("DONE", (1, 1, 0, 0, 0))
     assert not records.value("SELECT count(*) FROM webhook_replay_queue")
+
+
+def test_no_time_is_estimated_until_every_part_has_shown_its_pace(records, run):
+    quick, slow = dead(records, "quick", 60), dead(records, "slow", 16)
+    run.start()
+
+    def estimate_after(seconds, sub):
+        run.wait(seconds)
+        run.answer(sub)
+        return run.wait(0).seconds_left
+
+    assert [estimate_after(0.1, quick) for _ in range(3)] == [None] * 3  # its window doubles
+    while run.answer(quick):
+        pass
+    assert estimate_after(2, slow) is None
+    assert estimate_after(2, slow) == pytest.approx(4 / (12 / 4.3), rel=0.1)  # 12 in 4.3 s
 
 
 def test_a_failing_endpoint_pauses_only_its_part_and_resume_tries_again(records, run):
