@@ -9,7 +9,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, g, request, url_for
-from psycopg import Connection
 from sqlalchemy import ColumnElement
 from werkzeug.wrappers import Response as BaseResponse
 
@@ -242,8 +241,7 @@ def save_limits(tenant: str) -> BaseResponse:
         for name in _LIMIT_FIELD_LABELS
     }
 
-    def refuse_if_stale(conn: Connection[Any]) -> None:
-        locked = tenants.lock_unremoved_tenant(conn, tenant)
+    def refuse_if_stale(locked: Tenant) -> None:
         refuse_stale_form(_tenant_limits_as_form_values(locked))
 
     try:

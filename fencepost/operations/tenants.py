@@ -30,12 +30,12 @@ def update_tenant(
     id_: str,
     changes: Mapping[str, object],
     *,
-    check: Callable[[Connection[Any]], None] | None = None,
+    check: Callable[[Tenant], None] | None = None,
 ) -> Tenant:
-    """Change a tenant's settings. ``check`` runs first, in the transaction."""
+    """Change a tenant's settings. ``check`` first gets the stored tenant, which is locked."""
     with ctx.audited_transaction("tenant.update", id_, request_params=changes) as (conn, actor):
         if check:
-            check(conn)
+            check(tenants.lock_unremoved_tenant(conn, id_))
         return tenants.update_tenant(conn, id_, changes, actor=actor)
 
 

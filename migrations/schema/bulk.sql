@@ -193,7 +193,9 @@ CREATE TABLE webhook_replay_queue (
 WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='10000', autovacuum_vacuum_cost_delay='0');
 ALTER TABLE ONLY webhook_replay_queue
     ADD CONSTRAINT webhook_replay_queue_pkey PRIMARY KEY (replay_id, subscription_id, is_handed_over, place, delivery_id);
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_replay_queue TO fencepost_worker;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_replay_queue TO fencepost_worker;
+GRANT UPDATE (is_handed_over, attempt_count, fencing_token, former_state, former_lane, former_due_at, former_first_attempt_at, former_dead_at, former_dead_reason, former_discarded_at, former_replay_id, former_updated_at)
+    ON TABLE webhook_replay_queue TO fencepost_worker;
 
 
 -- Puts back what the stopped parts of a replay have handed over, and no worker has attempted.

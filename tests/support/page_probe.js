@@ -260,12 +260,12 @@ window.probe = (() => {
     !element.matches(":disabled, [readonly]") &&
     (!element.matches("a") ||
       new URL(element.getAttribute("href"), location).host === location.host);
-  const inFront = () => all("dialog[open]")[0] ?? document;
+  const topLayer = () => all("dialog[open]")[0] ?? document;
   let controls = [];
 
   /* Controls with the same place, such as those of a table's column, are equally worth trying. */
   function findControls(place) {
-    const scope = place ? all(place)[0] : inFront();
+    const scope = place ? all(place)[0] : topLayer();
     if (!scope) return [];
     controls = Object.entries(KINDS).flatMap(([kind, selector]) =>
       all(selector, scope)
@@ -372,7 +372,7 @@ window.probe = (() => {
       cookies: document.cookie,
       error: squeeze(all(ERRORS).reduce((text, each) => text + each.textContent, "")),
       has_dialog: has("dialog[open]"),
-      has_form: all(KINDS.form, inFront()).some(isUsable),
+      has_form: all(KINDS.form, topLayer()).some(isUsable),
       is_editing: switches().length > 0,
       has_open_row: has("tr[aria-current]"),
       panel_links: all("#panel:not([hidden]) a[href]").map((link) => link.pathname ?? ""),
