@@ -202,9 +202,10 @@ def edit(tenant: str, *, as_json: bool, **limits: object) -> None:
     The tenant need not have an event or a subscription yet.
     """
     changes = _tenant_changes_from_options(limits)
-    warn_if_new = partial(_warn_if_tenant_is_new, tenant=tenant) if changes else None
     with open_session() as db:
-        updated = ops.tenants.update_tenant(db, tenant, changes, check=warn_if_new)
+        if changes:
+            _warn_if_tenant_is_new(db.conn, tenant=tenant)
+        updated = ops.tenants.update_tenant(db, tenant, changes)
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.read_tenant_health(db, [updated]).get(tenant)
     _print_tenant(updated, diagnosis, as_json=as_json)
