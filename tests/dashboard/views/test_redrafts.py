@@ -48,9 +48,9 @@ def test_redraft_covers_exactly_the_deliveries_a_cancelled_replay_left(
     send(f"{url}/start", reason="outage", confirm=5)
     sent = batch(records, url, 2)
     assert send(f"{url}/redraft").status_code == 409
-    send(f"{url}/cancel")
     for each in sent:
         records.send(each, 404)  # back in the DLQ
+    send(f"{url}/cancel")
     records.dead(sub, 1)
     assert "Replay the remaining 3" in client.get(url).text
 
@@ -94,7 +94,8 @@ def test_redraft_of_a_backfill_keeps_its_period(operator, post, records):
     )
     form = parse_qs(choice.query)
     url = post(operator, f"{choice.path}/start", **form, reason="late", confirm=5).location
-    batch(records, url, 2)
+    for each in batch(records, url, 2):
+        records.send(each, 200)
     post(operator, f"{url}/cancel")
     assert "Replay the remaining 3" in operator.get(url).text
     rest = stored(records, post(operator, f"{url}/redraft").location)
@@ -159,8 +160,8 @@ def test_second_redraft_still_excludes_deliveries_already_replayed(operator, pos
     url = post(operator, "/replays", pick=[*dead, delivered], state=["dlq", "delivered"]).location
     post(operator, f"{url}/start", reason="fixed", confirm=3, again=1)
     (sent,) = batch(records, url, 1)
-    post(operator, f"{url}/cancel")
     records.send(sent, 404)
+    post(operator, f"{url}/cancel")
     rest = post(operator, f"{url}/redraft").location
     rest = post(operator, f"{rest}/redraft", without="delivered").location
     assert stored(records, rest).eligible == 1
