@@ -375,8 +375,8 @@ FAULTS: Final = [
     Fault(
         "a tenant's resume discards the events of its paused subscriptions",
         "fencepost/operations/pauses.py",
-        "if not stopped:",
-        "if True:",
+        " if stopped else [()]:",
+        " if False else [()]:",
         (_ACCOUNT, HISTORIES),
     ),
     Fault(
