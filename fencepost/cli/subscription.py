@@ -12,7 +12,6 @@ import click
 from fencepost import operations as ops
 from fencepost.cli import health_words
 from fencepost.cli.dlq import backfill
-from fencepost.cli.new_tenants import refuse_name_as_id
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import Session, open_session, open_snapshot_session
 from fencepost.cli.subscription_fields import (
@@ -109,6 +108,8 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     URL receives the events that are published from now on. If it holds a secret, pass @FILE in its
     place. A second subscription with the same tenant, name and URL is rejected.
     """
+    from fencepost.cli.new_tenants import refuse_name_as_id
+
     fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
         refuse_name_as_id(db.conn, fields.get("tenant"))

@@ -35,7 +35,7 @@ def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
     assert link.keys() == {"url", "expires_at"}
     assert link["url"].startswith("http://127.0.0.1:")
     assert "ended: 1." in fencepost.run("tenant", "end-sessions", "acme").stdout
-    fencepost.run("tenant", "remove", "acme", status=2)
+    fencepost.run("tenant", "remove", "acme", status=2, one_line=False)
     fencepost.run("tenant", "remove", "acme", "--yes")
     assert fencepost.json("tenant", "list")["data"] == []
     assert fencepost.json("tenant", "list", "--removed")["data"][0]["state"] == "removed"
