@@ -62,7 +62,9 @@ def get_event(conn: Connection[Any], event_id: UUID) -> Event:
 def explain_unreadable_payload(conn: Connection[Any], event_id: UUID) -> str | None:
     """Return why this connection cannot read a payload, if so. It decrypts nothing."""
     row = fetch_one(conn, as_dict, _SQL.explain_unreadable_payload, {"id": event_id})
-    if row is None or row["is_erased"]:
+    if row is None:
+        raise NotFoundError(f"There is no event {event_id}.")
+    if row["is_erased"]:
         return "The payload was erased."
     return _WITHHELD_MESSAGE if row["is_withheld"] else None
 

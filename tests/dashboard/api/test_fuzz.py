@@ -71,6 +71,7 @@ PLAUSIBLE: dict[str, list[Any]] = {
     "replay": [str(UUID(int=0))],
     "incident": [str(UUID(int=0))],
     "account": ["arrived", "held", "erased", "passed_by"],
+    "part": ["own", "older", "later"],
     "counted": ["delivered", "total"],
     "failed_with": ["503", "5xx", "timeout"],
     "paused": ["0", "1"],

@@ -58,6 +58,6 @@ def test_code_blocks_of_the_api_guide_run_in_order(
         )
         output = run(sys.executable, "-c", "\n".join([first, died, *others]))
     assert "1 can be sent again" in output
-    assert "1 are on their way" in output
+    assert "DONE 0 have arrived" in output
     assert "event_type 422 invalid" in output
     assert endpoint.requests[0].target == "/hook"

@@ -103,3 +103,17 @@ def test_an_empty_list_fills_and_a_revealed_payload_stays_until_it_is_erased(sit
     page.evaluate("document.body.dispatchEvent(new CustomEvent('live:tick'))")
     expect(page.get_by_test_id("unreadable")).to_be_visible()
     expect(revealed).to_have_count(0)
+
+
+def test_a_revealed_payload_goes_with_its_event(site, page):
+    (delivery,) = site.records.deliveries(site.records.subscription(uuid4().hex).id)
+    site.records.give_payload(delivery, b'{"total": 7}')
+    event = site.records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", delivery)
+    page.allow("404")
+    watch(page, f"/events/{event}")
+    page.get_by_role("button", name="Reveal").click()
+    revealed = page.get_by_test_id("payload").get_by_text("SHA-256")
+    expect(revealed).to_be_visible()
+    page.route("**/readable*", lambda route: route.fulfill(status=404))
+    page.evaluate("document.body.dispatchEvent(new CustomEvent('live:tick'))")
+    expect(revealed).to_have_count(0)
