@@ -19,11 +19,15 @@ import pytest
 from psycopg import Connection
 
 from fencepost.deliveries import crashes
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, State
 from fencepost.errors import ConflictError
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.models import Lease
+from fencepost.models import Lease, Replay
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
+from fencepost.store.rows import read_database_time
+from fencepost.store.sending import bulk, replays
+from fencepost.store.sending.backfills import draft_backfill
 from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     claim_due_deliveries,
@@ -34,6 +38,7 @@ from fencepost.store.sending.leases import (
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import fan_out, make_subscription, publish
 from support.invariants import check
+from support.transitions import take_turn
 
 pytestmark = pytest.mark.slow
 
@@ -92,13 +97,15 @@ class Paths:
             " AS $$SELECT current_setting('test.now')::timestamptz$$"
         )
         conn.execute("SELECT set_config('test.now', clock_timestamp()::text, true)")
+        self.moves: set[tuple[State, Cause]] = set()
+        self._withdrawn_from: set[State] = set()
+        self._try_stopped_backfill()
         make_subscription(conn, max_attempts=MOST, backoff_cap_seconds=15)
         publish(conn, "a.b")
         fan_out(conn)
         (found,) = conn.execute("SELECT id FROM webhook_deliveries").fetchall()
         self._id: UUID = found[0]
         self.ways: dict[Place, list[tuple[Step, Place]]] = {}
-        self.moves: set[tuple[State, Cause]] = set()
 
     def explore(self, row: Row | None = None, hand: Hand | None = None) -> Place:
         """Take every possible step, recursively, and return the starting place."here" is."""
@@ -108,6 +115,7 @@ class Paths:
             return here
         ways = self.ways[here] = []
         self._try_what_is_stale(row)
+        self._try_stopped_replay(row)
         for step in self._steps(row, hand):
             with self._conn.transaction(force_rollback=True):
                 believed = step.take()
@@ -152,6 +160,38 @@ class Paths:
                 ]  # fmt: skip
                 record_lease_outcomes(self._conn, ends, worker_id=worker)
             assert self._row() == row
+
+    def _try_stopped_replay(self, row: Row) -> None:
+        """A withdrawal leads back to the same place, so one try for each state is enough."""
+        is_replayable = row.state in {State.RETRIED, *FINISHED} and not row.is_discarded
+        if row.is_due or not is_replayable or row.state in self._withdrawn_from:
+            return
+        self._withdrawn_from.add(row.state)
+        with self._conn.transaction(force_rollback=True):
+            scope = DeliveryFilter(id=(self._id,), state=(row.state,))
+            self._start_and_cancel(replays.draft_replay(self._conn, scope, actor="dana"))
+            assert self._row().state is row.state
+
+    def _try_stopped_backfill(self) -> None:
+        conn = self._conn
+        with conn.transaction(force_rollback=True):
+            publish(conn, "a.b")
+            fan_out(conn)
+            sub = make_subscription(conn)
+            self._wait(None)
+            now = read_database_time(conn)
+            period = {"since": now - timedelta(hours=1), "until": now}
+            self._start_and_cancel(
+                draft_backfill(conn, subscription_id=sub, **period, actor="dana")
+            )
+
+    def _start_and_cancel(self, draft: Replay) -> None:
+        replays.start_replay(self._conn, draft.id, actor="dana", reason="r")
+        take_turn(self._conn, draft.id)
+        before = self._row()
+        bulk.pause_resume_or_cancel(self._conn, Replay, draft.id, "cancel", actor="dana")
+        causes = (Cause.RESTORE_DEAD, Cause.RESTORE_DELIVERED, Cause.RESTORE_RETRY)
+        self._judge(before, self._row(), Step("operator", causes, lambda: None))
 
     def _steps(self, row: Row, hand: Hand | None) -> Iterator[Step]:
         if not row.is_due or (row.worker_id and not row.is_expired):
