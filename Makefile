@@ -60,8 +60,8 @@ REPEATED := -m '(versions or not slow) and not release'
 # Those that mostly wait for downloads or leases run beside the slow tests; those that measure time run alone.
 BESIDE_SLOW := test-encrypted test-slow.requests test-newest-quick
 CI_STAGES := 'lint workflows fuzz pins' 'test test-slow.hosts' 'test-slow.main $(BESIDE_SLOW)' \
-    'test-slow.browser test-browsers' test-slow.alone test-wire
-RELEASE_STAGES := dist test-deploy test-languages test-installs test-bare test-guest test-without-roles test-benchmarks test-growth test-pg15 test-lowest test-newest fuzz-long chaos mutants
+    test-slow.browser test-slow.alone test-wire
+RELEASE_STAGES := dist test-browsers test-deploy test-languages test-installs test-bare test-guest test-without-roles test-benchmarks test-growth test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
 # The Node that comes with Playwright needs libatomic on Linux.
 PLAYWRIGHT := chromium libatomic1
