@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
@@ -154,9 +154,28 @@ def make_step(link: ReconnectingDbConnection) -> BulkReplayStep:
     return BulkReplayStep(link, worker_id="w-1", on_new=lambda: None)
 
 
-def wide_windows() -> AbstractContextManager[object]:
-    """Let replays hand over as much as to an endpoint that is known to be fast."""
-    return patch.object(replay_pacing, "FIRST_WINDOW", replay_pacing.MAX_WINDOW)
+class _WideWindows:
+    """Threads may leave in any order. With a patch each, the last would restore the other's."""
+
+    def __init__(self):
+        self._lock = threading.Lock()
+        self._patches = []
+
+    @contextmanager
+    def __call__(self):
+        """Let replays hand over as much as to an endpoint that is known to be fast."""
+        with self._lock:
+            wide = patch.object(replay_pacing, "FIRST_WINDOW", replay_pacing.MAX_WINDOW)
+            wide.start()
+            self._patches.append(wide)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._patches.pop().stop()
+
+
+wide_windows = _WideWindows()
 
 
 def take_turn(conn: Connection[Any], replay_id: UUID, limit: int | None = None) -> Replay:
