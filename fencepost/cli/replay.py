@@ -234,6 +234,8 @@ def _add_state_change_command(verb: bulk.PauseResumeOrCancel, summary: str) -> N
             click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")
 
 
-_add_state_change_command("pause", "Pause a replay. Sending stops within ten seconds.")
+_add_state_change_command(
+    "pause", "Pause a replay. Sending stops within ten seconds, apart from open requests."
+)
 _add_state_change_command("resume", "Resume a replay, also one that has paused itself.")
 _add_state_change_command("cancel", "End a replay. What it has not sent stays as it was.")

@@ -73,7 +73,7 @@ _HINTS_BY_ERROR_MESSAGE: Final = {
 }
 """The same, with what a proxy of ours or our missing authorities can cause too."""
 _TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
-    Fact.WITHDRAWN: "The replay was stopped before it was sent",
+    Fact.WITHDRAWN: "The replay was stopped",
     State.DELIVERED: "It stays delivered",
     State.RECEIVED: "The event was created",
     State.ENCRYPTED: "It was queued for your endpoint",

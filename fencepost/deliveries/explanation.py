@@ -60,7 +60,7 @@ _NO_OAUTH2_TOKEN_TEXT: Final = (
     "no request was sent to the endpoint, because there was no OAuth2 token"  # noqa: S105
 )
 _DLQ_REASON_PHRASES: Final[Mapping[str, str]] = {
-    "replay_stopped": "Its backfill was stopped before it was sent",
+    "replay_stopped": "Its replay or backfill was stopped before it arrived",
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
     **{
@@ -734,7 +734,7 @@ def _describe_discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 def _describe_withdrawn(_: TrailRow, detail: Mapping[str, object]) -> str:
     replay = f"replay {detail['replay_id']}" if detail.get("replay_id") else "its replay"
-    return f"Withdrawn unsent, because {replay} was stopped"
+    return f"Withdrawn, because {replay} was stopped"
 
 
 def _after_colon(text: object) -> str:

@@ -67,7 +67,7 @@ MEANINGS: Final[Mapping[State | Fact, str]] = MappingProxyType(
         Fact.RELEASED: "the worker released it without sending",
         Fact.REPLAYED: "an operator replayed it or sent it early",
         Fact.DISCARDED: "an operator, a worker or its filter discarded it",
-        Fact.WITHDRAWN: "its replay was stopped before it was sent",
+        Fact.WITHDRAWN: "its replay was stopped before it was sent or retried",
     }
 )
 
@@ -89,7 +89,7 @@ CAUSES: Final[Mapping[Cause, str]] = MappingProxyType(
         Cause.SEND_NOW: "an operator moved the next attempt forward",
         Cause.REPLAY: "an operator replayed it",
         Cause.DISCARD: "an operator discarded it",
-        Cause.RESTORE_DEAD: "a stopped replay or backfill did not send it",
+        Cause.RESTORE_DEAD: "a stopped replay or backfill did not send or retry it",
         Cause.RESTORE_DELIVERED: "a stopped replay did not send it again",
         Cause.RESTORE_RETRY: "a stopped replay did not send it early",
     }

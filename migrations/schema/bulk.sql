@@ -199,7 +199,7 @@ GRANT UPDATE (is_handed_over, attempt_count, fencing_token, former_state, former
 
 
 -- Puts back what the stopped parts of a replay have handed over, and no worker has attempted.
-CREATE FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[] DEFAULT '{}'::uuid[]) RETURNS void
+CREATE FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[] DEFAULT '{}'::uuid[]) RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     SET enable_seqscan TO 'off'
@@ -261,8 +261,8 @@ BEGIN
     INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, withdrawn)
     SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m;
 END $$;
-REVOKE ALL ON FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_withdraw_unsent(replay uuid, also_from uuid[]) TO fencepost_worker;
+REVOKE ALL ON FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[]) TO fencepost_worker;
 
 
 -- Does that for all replays to some subscriptions, before their waiting deliveries are discarded.
@@ -283,7 +283,7 @@ BEGIN
          ORDER BY r.id
            FOR NO KEY UPDATE
     LOOP
-        PERFORM webhook_withdraw_unsent(replay, allowed);
+        PERFORM webhook_withdraw_stopped(replay, allowed);
         -- The front is not known until the part's next turn.
         UPDATE webhook_replay_parts p
            SET front_position = 0, front_id = '00000000-0000-0000-0000-000000000000', next_batch_at = '-infinity'
@@ -302,7 +302,7 @@ CREATE FUNCTION webhook_follow_replay() RETURNS trigger
     AS $$
 BEGIN
     -- This does not wait for a worker, which could send them as it starts.
-    PERFORM webhook_withdraw_unsent(NEW.id);
+    PERFORM webhook_withdraw_stopped(NEW.id);
     UPDATE webhook_replays SET next_batch_at = '-infinity', waits_for = NULL, seconds_left = NULL WHERE id = NEW.id;
     RETURN NULL;
 END $$;

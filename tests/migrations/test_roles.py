@@ -150,7 +150,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
             "webhook_prune_tokens", "webhook_correct_future_times",
-            "webhook_relay_events", "webhook_drop_unfinished_index", "webhook_withdraw_unsent",
+            "webhook_relay_events", "webhook_drop_unfinished_index", "webhook_withdraw_stopped",
         },
         "producer": {
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",

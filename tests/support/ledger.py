@@ -96,6 +96,7 @@ class Owed:
     since: datetime
     changed_at: datetime
     attempts: int = 0
+    times_asked: int = 0  # to send it again
     queued_at: datetime | None = None
     failures: list[datetime] = field(default_factory=list)
     died_at: datetime | None = None
@@ -493,7 +494,7 @@ class Ledger:
         owed = self.owe(endpoint, event)
         owed.was_replayed = owed.was_backfilled = owed.skips_probes = True
 
-    def stop_backfill(self, owed):
+    def stop_replayed(self, owed):
         self._move(owed, "dead")
 
     def send_again(self, owed):
@@ -505,6 +506,7 @@ class Ledger:
             owed.was_replayed = True
         owed.skips_probes |= owed.was_sent or owed.was_replayed
         owed.is_due = True
+        owed.times_asked += 1
         self._move(owed, "waiting")
 
     def give_up(self, endpoint, entries):

@@ -22,6 +22,7 @@ KINDS = {
     "limited": {"max_in_flight": 4, "rate_limit_per_second": 20},
     "filtered": {"filter": FILTER},
 }
+REPLAY_FAULTS = (None, None, "fails on totals over 250")
 LONG_REPLAY = {"plain": 80, "filtered": 80, "limited": 16, "ordered": 6}
 STOPS = ("pause", "pause", "cancel")
 NOTICES = "fencepost.endpoint.*"
@@ -498,7 +499,7 @@ class People:
         self.world.tick()
 
     @action(0)
-    def replay_and_stop(self, endpoint, rng, verb=None, seconds=None):
+    def replay_and_stop(self, endpoint, rng, verb=None, seconds=None, faults=REPLAY_FAULTS):
         """Replay more than a slow receiver takes in ten seconds, and think again."""
         world = self.world
         if self.ledger.is_held(endpoint) or endpoint.tenant in self.ledger.removed_tenants:
@@ -506,7 +507,7 @@ class People:
         self.reject(endpoint, rng, LONG_REPLAY[endpoint.kind])
         if not self.ledger.at(endpoint, "dead"):
             return f"The receiver of {endpoint.name} answers 422 for now."
-        world.receivers[endpoint] = Receiver()
+        world.receivers[endpoint] = Receiver(rng.choice(faults))
         replay = self.replay_all() if rng.random() < 0.3 else self._replay_dead(endpoint, rng)
         self.publish(endpoint, rng, 1)
         world.send_slowly(seconds or rng.choice([1, 3, 8]), endpoint)
@@ -531,8 +532,8 @@ class People:
     def _stop_replay(self, replay, verb, slow, rng):
         world = self.world
         before = self._read_unsent(replay)
-        self._steer(replay, verb, rng)
-        world.replays.stop(replay, verb)
+        steered = self._steer(replay, verb, rng)
+        world.replays.stop(replay, verb, ends_retries=steered == replay.ids)
         world.send_slowly(12, slow)
         after = self._read_unsent(replay)
         changed = [(before[key], row) for key, row in after.items() if before.get(key, row) != row]
@@ -554,23 +555,24 @@ class People:
         if not paused:
             return None
         replay = rng.choice(paused)
+        self.world.follow_replays()
         self._steer(replay, "resume", rng)
         self.world.replays.resume(replay)
         return f"The operator resumes a replay, which has {len(replay.left)} left."
 
     def _steer(self, replay, verb, rng):
-        """Press a replay's button, or call the API."""
+        """Press a replay's button, or call the API. Return the ids whose state allowed it."""
         operator = self.world.person(None)
         states = {"pause": {"running"}, "resume": {"paused"}, "cancel": {"running", "paused"}}
-        for id_ in replay.ids:
-            if self.world.read_replay_state(id_) not in states[verb]:
-                continue
+        steered = [id_ for id_ in replay.ids if self.world.read_replay_state(id_) in states[verb]]
+        for id_ in steered:
             if rng.random() < 0.5:
                 self.calls.post(f"/replays/{id_}/{verb}", json={})
                 continue
             page = operator.read(f"/replays/{id_}" + "/confirm/cancel" * (verb == "cancel"))
             form = _form_for(page, f"{id_}/{verb}")
             require(form and operator.submit(form)[1], "a button works", f"{verb} a replay")
+        return steered
 
     @action(2)
     def discard_dead(self, endpoint, _):

@@ -22,7 +22,7 @@ class Stored(NamedTuple):
 
     replay_id: str | None = None
     was_withdrawn: bool = False
-    is_stopped_backfill: bool = False
+    is_stopped: bool = False  # a dead letter, because a stopped replay had nothing to put back
 
 
 @dataclass(eq=False)
@@ -71,6 +71,25 @@ class Promise:
 
 
 @dataclass(eq=False)
+class Sent:
+    """An event for which a replay has made its request."""
+
+    endpoint: Endpoint
+    owed: Owed
+    times_asked: int
+    is_stopped: bool = False
+    may_be_taken_over: bool = False
+
+    @property
+    def event(self):
+        return self.owed.event
+
+    def is_left(self, state):
+        """Whether it is in a state, and nobody has asked for it since."""
+        return (self.owed.state, self.owed.times_asked) == (state, self.times_asked)
+
+
+@dataclass(eq=False)
 class Replay:
     """What one press has started. An incident's button can start several, with several ``ids``."""
 
@@ -78,7 +97,8 @@ class Replay:
     left: list[Promise]
     state: str = "running"  # or paused, or cancelled
     stopped_at: datetime | None = None
-    sent: set[Owed] = field(default_factory=set)
+    ends_retries: bool = False  # it had not ended or paused by itself when it was stopped
+    sent: dict[Owed, Sent] = field(default_factory=dict)
     failures: Counter = field(default_factory=Counter)  # by endpoint, with those of retries
     unaccepted: Counter = field(default_factory=Counter)  # first requests since a success
 
@@ -98,10 +118,22 @@ class Replays:
     def __init__(self, ledger):
         self._ledger = ledger
         self.open = []
+        self._cancelled = []
 
     @property
     def promises(self):
         return [promise for replay in self.open for promise in replay.left]
+
+    @property
+    def stopped_retries(self):
+        """The replays that people have stopped, each with an event that it may still retry."""
+        stopped = [each for each in self.open + self._cancelled if each.state != "running"]
+        return [
+            (replay, each)
+            for replay in stopped
+            for each in replay.sent.values()
+            if each.is_left("waiting")
+        ]
 
     def owed_to(self, endpoint):
         return [promise for replay in self.open for promise in replay.owes(endpoint)]
@@ -121,24 +153,36 @@ class Replays:
             owed = endpoint.owed.get(event.id)
             if owed and owed.state == "waiting":
                 owed.skips_probes |= owed.was_sent or owed.was_replayed
+                for earlier in (each for each in self.open if owed in each.sent):
+                    earlier.sent[owed].may_be_taken_over = True
                 if owed.is_due:
                     continue
             replay.left.append(Promise(endpoint, event, owed and replace(owed)))
         self.open.append(replay)
         return replay
 
-    def stop(self, replay, verb):
+    def stop(self, replay, verb, *, ends_retries=False):
+        replay.ends_retries |= ends_retries
         if replay.state == "running":
             replay.stopped_at = self._ledger.now
         replay.state = {"pause": "paused", "cancel": "cancelled"}[verb]
 
     def resume(self, replay):
-        replay.state, replay.stopped_at = "running", None
+        replay.state, replay.stopped_at, replay.ends_retries = "running", None, False
         replay.unaccepted.clear()
+        for each in replay.sent.values():
+            may_be_sent = not (each.endpoint.removed_at or each.event.is_erased)
+            if each.is_stopped and each.is_left("dead") and may_be_sent:
+                self._ledger.send_again(each.owed)
+                each.times_asked, each.is_stopped = each.owed.times_asked, False
 
     # What the product has handed over
 
     def follow(self, read_stored):
+        for _, sent in self.stopped_retries:
+            if read_stored(sent).is_stopped:
+                self._ledger.stop_replayed(sent.owed)
+                sent.is_stopped = True
         self._drop_void()
         for replay in self.open:
             for promise in list(replay.left):
@@ -146,8 +190,8 @@ class Replays:
                 is_ours = stored.replay_id in replay.ids and not stored.was_withdrawn
                 if is_ours and not promise.is_handed_over:
                     self._hand_over(replay, promise)
-                elif promise.is_handed_over and stored.is_stopped_backfill:
-                    self._ledger.stop_backfill(promise.owed)
+                elif promise.is_handed_over and stored.is_stopped:
+                    self._ledger.stop_replayed(promise.owed)
                     promise.counted, promise.is_handed_over = replace(promise.owed), False
                 elif promise.is_handed_over and stored.was_withdrawn:
                     vars(promise.owed).update(vars(promise.counted))
@@ -181,6 +225,9 @@ class Replays:
         if endpoint.kind == "ordered":
             passed = [each.event for each in self.owed_to(endpoint) if each.precedes(owed)]
             require(not passed, "nothing overtakes a replay", f"{details} before {passed[:2]}")
+        for replay, sent in self.stopped_retries:
+            if sent.owed is owed and replay.ends_retries and not sent.may_be_taken_over:
+                require(not self._is_silent(replay), "a stopped replay has no retries", details)
         for replay in self.open:
             for promise in [each for each in replay.left if each.owed is owed]:
                 replay.left.remove(promise)
@@ -190,7 +237,7 @@ class Replays:
     def _see_first_request(self, replay, promise, details):
         endpoint = promise.endpoint
         require(not self._is_silent(replay), "a replay stops within ten seconds", details)
-        replay.sent.add(promise.owed)
+        replay.sent[promise.owed] = Sent(endpoint, promise.owed, promise.owed.times_asked)
         replay.unaccepted[endpoint] += 1
         is_small = replay.unaccepted[endpoint] <= SMALL_SHARE
         require(is_small, "an endpoint that still fails gets a small share", details)
@@ -232,6 +279,7 @@ class Replays:
                 require(not is_changed, "what was not sent stays as it was", details)
                 if replay.state == "cancelled":
                     self.open.remove(replay)
+                    self._cancelled.append(replay)
 
     def check_that_they_end(self):
         """Call it after ``check_states``, when the workers have had time to notice."""

@@ -333,7 +333,7 @@ class World(BaseWorld):
         return self.replays.start(sorted(started), wanted)
 
     def follow_replays(self):
-        if not self.replays.promises:
+        if not (self.replays.promises or self.replays.stopped_retries):
             return
         rows = self.simulation.root.execute(_STORED)
         stored = {(sub, event): Stored(*rest) for sub, event, *rest in rows}

@@ -316,6 +316,15 @@ WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliver
 {replay_ctes(true)}
 SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
 
+-- name: resume_retries
+-- Sends again the deliveries whose retries a replay's pause has ended.
+WITH picked AS MATERIALIZED (
+    SELECT d.id, d.seq, row_number() OVER (ORDER BY d.id) AS place FROM webhook_deliveries d
+     WHERE d.replay_id = %(replay_id)s AND d.dead_reason = 'replay_stopped' AND d.discarded_at IS NULL
+),
+{replay_ctes(true)}
+SELECT count(*) FROM moved
+
 -- name: discard_ctes(guard)
 -- CTEs that discard the deliveries in the caller's CTE "picked" that are neither leased nor delivered.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),

@@ -50,7 +50,7 @@ SELECT true FROM webhook_outboxes o
 
 -- name: was_withdrawn
 -- A stopped backfill made this delivery and never sent it, so its event is still missing.
-d.dead_reason IS NOT DISTINCT FROM 'replay_stopped' AND d.discarded_at IS NULL
+d.dead_reason IS NOT DISTINCT FROM 'replay_stopped' AND d.attempt_count = 0 AND d.discarded_at IS NULL
 
 -- name: list_withdrawn_into_queue
 INSERT INTO webhook_replay_queue (replay_id, subscription_id, place, delivery_id, event_type, moved_in)

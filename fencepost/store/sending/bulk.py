@@ -32,6 +32,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, read_database_time
 
 _SQL = load_named_statements("sending/bulk.sql")
+_DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
 
 DRAFT_LIFETIME: Final = timedelta(minutes=15)
 
@@ -297,8 +298,8 @@ def pause_resume_or_cancel[ActionT: BulkAction](
 ) -> ActionT:
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
-    A stopped replay withdraws what it has handed over and not sent (``webhook_follow_replay``).
-    Resuming also restarts the parts of a running replay that have paused themselves.
+    A stopped replay withdraws its unsent deliveries and its retries (``webhook_follow_replay``).
+    Resuming sends both, and also restarts the parts that have paused themselves.
 
     Raises:
         ConflictError: the action's state does not allow the change.
@@ -310,6 +311,8 @@ def pause_resume_or_cancel[ActionT: BulkAction](
         return action
     if verb == "resume" and action.state in from_states:
         conn.execute(_SQL.resume_replay_parts, {"id": id_})
+        params = {"replay_id": id_, "actor": actor, "reason": action.reason}
+        conn.execute(_DELIVERY_HISTORY_SQL.resume_retries, params)
     updated_action = _update_action(
         conn, action, _SQL.pause_resume_or_cancel, values, from_states=from_states
     )

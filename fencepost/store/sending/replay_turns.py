@@ -73,8 +73,6 @@ def run_turn(
     """Take a turn at a locked replay, in any state. It hands over at most ``limit`` deliveries."""
     conn.execute(_SQL.prefer_indexes)
     is_running = replay.state == "RUNNING"
-    if replay.sending and (replay.paused_parts or not is_running):
-        conn.execute(_SQL.withdraw_unsent, {"replay_id": replay.id})
     parts = _take_due_parts(conn, replay)
     paused = {}
     if is_running:
@@ -84,8 +82,12 @@ def run_turn(
         _top_up(conn, replay, parts, limit or MAX_DELIVERIES_PER_TURN)
         for part in parts:
             part.waits_for = None if part.paused_reason else part.find_wait()
+    saved = _save(conn, replay, parts)
+    # This comes last, so that it sees every delivery whose outcome the turn has taken.
+    if saved.paused_parts or saved.state not in {"RUNNING", "DONE"}:
+        conn.execute(_SQL.withdraw_stopped, {"replay_id": replay.id})
     return Turn(
-        _save(conn, replay, parts),
+        saved,
         paused,
         has_released=any(part.handed_over or part.is_in_order for part in parts),
         has_more_now=any(part.has_more_now for part in parts),
@@ -113,7 +115,7 @@ def _pause_failing_parts(
     for part in parts:
         if part.paused_reason is None and (reason := part.find_reason_to_pause()):
             part.paused_reason = paused[part.subscription_id] = reason
-            part.has_more_now = True  # the next turn withdraws its window
+            part.has_more_now = True  # the next turn counts what this one withdraws
             write_audit_entry(
                 conn,
                 actor=f"worker {worker_id}",

@@ -20,8 +20,8 @@ SELECT EXISTS (SELECT FROM webhook_replays
 -- The queue's statistics are nearly always stale.
 SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)
 
--- name: withdraw_unsent
-SELECT webhook_withdraw_unsent(%(replay_id)s)
+-- name: withdraw_stopped
+SELECT webhook_withdraw_stopped(%(replay_id)s)
 
 -- name: queue_of_part(part)
 FROM webhook_replay_queue q WHERE q.replay_id = %(replay_id)s AND q.subscription_id = {part}.subscription_id
@@ -227,6 +227,7 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 parts AS MATERIALIZED (
     SELECT sum(p.requeued) AS all_requeued, sum(p.skipped) AS all_skipped, sum(p.sending) AS all_sending,
+           sum(p.requeued - p.delivered - p.passed_on) AS not_arrived,
            count(p.next_batch_at) AS unfinished, count(p.paused_reason) AS paused, min(p.paused_reason) AS a_reason,
            count(p.waits_for) AS waiting, min(p.waits_for) AS a_wait, min(p.next_batch_at) AS due_at,
            -- A window that still grows says little about the pace. So a part's time is unknown (infinite)
@@ -239,7 +240,9 @@ parts AS MATERIALIZED (
 ),
 decided AS MATERIALIZED (
     SELECT p.*, t.now,
-           CASE WHEN r.state IN ('RUNNING', 'PAUSED') AND p.unfinished = 0 THEN 'DONE'
+           CASE WHEN r.state = 'PAUSED' AND r.paused_reason IS NULL AND p.not_arrived > 0
+                THEN r.state   -- a resume has retries to send
+                WHEN r.state IN ('RUNNING', 'PAUSED') AND p.unfinished = 0 THEN 'DONE'
                 WHEN r.state = 'RUNNING' AND p.paused = p.unfinished THEN 'PAUSED'
                 ELSE r.state END AS new_state
       FROM parts p CROSS JOIN t JOIN webhook_replays r ON r.id = %(replay_id)s

@@ -33,7 +33,7 @@ def test_pages_explain_withdrawn_deliveries(app, records, viewer):
     ids = records.value("SELECT array_agg(id) FROM webhook_deliveries")
     assert len(ids) == 4
     for id_ in ids:
-        assert "Withdrawn unsent" in viewer.get(f"/deliveries/{id_}").text
+        assert "Withdrawn, because" in viewer.get(f"/deliveries/{id_}").text
         text = portal.get(f"/portal/deliveries/{id_}").text
         assert "stopped before it was sent" in text
         assert_nothing_internal(text)

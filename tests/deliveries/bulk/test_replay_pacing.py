@@ -16,7 +16,7 @@ from fencepost.deliveries.replay_pacing import (
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Replay
 from fencepost.store.configuration import subscriptions
-from fencepost.store.history import expiry
+from fencepost.store.history import deliveries, expiry
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.verify import verify_database
 from fencepost.store.rows import read_database_time
@@ -261,7 +261,7 @@ def test_what_a_stopped_replay_has_not_sent_is_as_it_was(records, run, verb):
     assert run.wait(0).state == "DONE"
 
 
-def test_cancel_withdraws_without_a_worker_and_leaves_what_was_attempted(records, run):
+def test_cancel_withdraws_without_a_worker_and_leaves_only_open_requests(records, run):
     sub = dead(records, "shop", 10)
     run.start()
     failed, in_flight, unsent, _ = run.waiting(sub)
@@ -269,8 +269,48 @@ def test_cancel_withdraws_without_a_worker_and_leaves_what_was_attempted(records
     records.attempt(records.claim(in_flight))
     run.press("cancel")
     found = [row[1] for row in stored(records)]
-    assert sorted(found) == ["ATTEMPTED", *["DLQ"] * 8, "RETRIED"]
+    assert sorted(found) == ["ATTEMPTED", *["DLQ"] * 9]
     assert trail(records.conn, unsent)[-4:] == ["REPLAYED", "RETRIED", "WITHDRAWN", "DLQ"]
+
+
+@pytest.mark.parametrize("verb", ["pause", "cancel"])
+def test_a_stopped_replay_ends_its_retries_and_a_resume_sends_them(records, run, verb):
+    finished, sub = dead(records, "finished", 1), dead(records, "shop", 2)
+    run.start()
+    run.answer(finished, 503)
+    early, late = run.waiting(sub)
+    records.send(early, 503)
+    records.attempt(lease := records.claim(late))
+    run.press(verb)
+    records.settle(lease, 503)
+    run.wait(1)
+    replay = run.wait(1)
+    assert (replay.failed, astuple(replay.progress)) == (3, (0, 3, 0, 0, 0))
+    assert {(row[1], row[4]) for row in stored(records)} == {("DLQ", "replay_stopped")}
+    assert not verify_database(records.conn).rows
+    if verb == "pause":
+        run.go_on(verb)
+        assert run.answer(finished) + run.answer(sub) == 3
+        replay = run.wait(0)
+        assert (replay.state, astuple(replay.progress)) == ("DONE", (3, 0, 0, 0, 0))
+        assert not verify_database(records.conn).rows
+
+
+def test_cancel_leaves_the_retries_that_are_not_the_replays_own(records, run):
+    sub = dead(records, "shop", 2)
+    (retrying,) = records.deliveries(sub, 1)
+    records.attempt(lease := records.claim(retrying))
+    records.settle(lease, 503, delay=9000)
+    run.start(state=["dlq", "retried"])
+    asked_for, in_flight = set(run.waiting(sub)) - {retrying}
+    records.send(retrying, 503)
+    records.send(asked_for, 404)
+    records.attempt(records.claim(in_flight))
+    with records.conn.transaction():
+        deliveries.replay_delivery(records.conn, asked_for, reason="r", actor=DANA)
+    run.press("cancel")
+    run.wait(1)
+    assert sorted(row[1] for row in stored(records)) == ["ATTEMPTED", "RETRIED", "RETRIED"]
 
 
 def test_a_replay_waits_for_a_paused_endpoint_and_keeps_no_dead_letter_from_expiring(records, run):

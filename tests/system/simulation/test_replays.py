@@ -20,12 +20,30 @@ def test_replays_with_default_options_are_paused_resumed_and_cancelled(new_world
         for slot, kind in enumerate(("plain", "limited", "ordered")):
             people.add_endpoint(slot, kind)
         for shop, verb in zip(people.slots.values(), ("pause", "cancel", "pause"), strict=True):
-            people.replay_and_stop(shop, rng, verb, seconds=2)
+            people.replay_and_stop(shop, rng, verb, seconds=2, faults=[None])
             world.tick()
             assert world.ledger.at(shop, "dead")
         while people.resume_replay(None, rng):
             world.tick()
         assert not world.replays.open
+        world.check_engine()
+
+
+@pytest.mark.parametrize(("kind", "verb"), [("limited", "pause"), ("ordered", "cancel")])
+def test_a_stopped_replay_retries_nothing_and_holds_up_nothing(new_world, kind, verb):
+    rng = random.Random(0)
+    with new_world() as world:
+        people = People(world)
+        people.add_endpoint(0, kind)
+        shop = people.slots[0]
+        people.replay_and_stop(shop, rng, verb, seconds=3, faults=["answers 503"])
+        world.receivers[shop] = Receiver()
+        world.pass_time(600)
+        *replayed, newer = shop.owed.values()
+        assert ({owed.state for owed in replayed}, newer.state) == ({"dead"}, "arrived")
+        if people.resume_replay(None, rng):
+            world.pass_time(600)
+            assert {owed.state for owed in replayed} == {"arrived"}
         world.check_engine()
 
 
