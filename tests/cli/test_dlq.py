@@ -171,7 +171,7 @@ def test_replay_show_has_the_progress_the_subscriptions_and_the_causes(fencepost
     records.requeue()
     records.send(arrived, 200)
     records.send(failed, 404)
-    records.count_outcomes()
+    records.requeue()
     shown = fencepost.run("replay", "show", id_).stdout
     assert shown.startswith("1 of 3 has arrived, and 1 failed again")
     assert re.search(r"shop +1 +1 +1 +0 +0 +Sending", shown)

@@ -98,5 +98,5 @@ def test_replay_is_reported_as_changed_when_its_outcomes_are_counted(
     wanted = PollTargets(replays=frozenset({replay.id}))
     source.poll_changes(wanted)
     assert not source.poll_changes(wanted).changed
-    records.count_outcomes()
+    records.requeue()
     assert source.poll_changes(wanted).changed == {replay.id}

@@ -100,7 +100,7 @@ def test_tenants_actions_are_kept_as_long_as_their_deliveries(records, prune):
         assert records.value(own) == 3
     assert column(records, "id", "replays") == [replay.id]
     records.send(ids[1], 200)
-    records.count_outcomes()
+    records.requeue()
     pass_time(records.conn, 62 * DAY)
     records.conn.execute("DELETE FROM webhook_deliveries")
     prune()

@@ -286,11 +286,7 @@ class Records:
             deliveries.discard_delivery(self.conn, delivery_id, actor="test")
 
     def requeue(self) -> None:
-        """Hand over what replays have left. Rate-limited ones advance by one second."""
-        take_turns(self.conn)
-
-    def count_outcomes(self) -> None:
-        """Count the outcomes of requeued deliveries, and pause the parts that are failing."""
+        """Give replays their turns, which count outcomes and hand over what is due."""
         take_turns(self.conn)
 
     def beat(self, worker: str = "worker-a") -> None:

@@ -134,7 +134,7 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
             records.conn,
             [each.id for each in deliveries.list_event_deliveries(records.conn, event)],
         )
-    records.count_outcomes()
+    records.requeue()
     assert bulk.get_bulk_action(records.conn, Replay, backfill.id).delivered == 5
     (first,) = deliveries.list_event_deliveries(records.conn, published[0])
     row = deliveries.read_trail(records.conn, first.id)[0]

@@ -43,7 +43,7 @@ def test_a_replays_page_counts_each_outcome_and_each_cause_opens_its_list(
     records.requeue()
     for id_, status in zip(dead, (200, 404, 404, 503), strict=False):
         records.send(id_, status)
-    records.count_outcomes()
+    records.requeue()
     page = client.get(url).text
     assert figures(page) == {"arrived": 1, "failed": 3, "in-flight": 1, "remaining": 0}
     assert "1 of 5 has arrived, and 3 failed again" in page
@@ -108,10 +108,10 @@ def test_a_customer_sees_only_their_own_deliveries_of_an_operators_replay(
     records.requeue()
     for id_ in (ours[0], theirs[0]):
         records.send(id_, 200)
-    records.count_outcomes()
+    records.requeue()
     assert share() == ("Running", 2, 1, 0, 1, 0, 0)
     records.send(ours[1], 404)
-    records.count_outcomes()
+    records.requeue()
     assert share() == ("Done", 2, 1, 1, 0, 0, 0), "though another tenant's part goes on"
     page = customer.get("/portal/replays").text
     shares = section(page, "replay-shares")
@@ -147,7 +147,7 @@ def test_automatically_paused_replay_shows_its_reason_on_every_page(
     for one in dead:
         if records.value("SELECT replay_id FROM webhook_deliveries WHERE id = %s", one):
             records.send(one, 503)
-    records.count_outcomes()
+    records.requeue()
     why = "of its last 50 attempts failed"
     for path in (url, "/replays", "/overview", "/_f/replays/running"):
         assert why in operator.get(path).text, path
@@ -215,7 +215,6 @@ def test_running_replays_bar_refreshes_and_hides_when_done(
     assert operator.get("/_f/replays/running", headers=unchanged).status_code == 304
     records.requeue()
     records.send(dead, 200)
-    records.count_outcomes()
     records.requeue()
     assert operator.get("/_f/replays/running").text.strip().endswith("hidden></aside>")
     assert "running-replays" not in operator.get("/subscriptions").text

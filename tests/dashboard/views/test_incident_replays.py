@@ -15,7 +15,7 @@ def test_an_incident_does_not_count_the_failures_of_another_endpoint(app, viewer
     for sub, status in ((mended, 200), (broken, 404)):
         for delivery in dead[sub]:
             records.send(delivery, status)
-    records.count_outcomes()
+    records.requeue()
     own, other = (viewer.get(f"/incidents/{incidents[sub]}").text for sub in dead)
     assert "a replay of 5 events, 2 of them for this endpoint" in own
     assert "failed again" not in own

@@ -72,7 +72,7 @@ def deliver_what_is_due(records):
     due = "SELECT id FROM webhook_deliveries WHERE next_attempt_at < fencepost_now() + '1 minute'"
     for (id_,) in records.conn.execute(due).fetchall():
         records.send(id_, 200)
-    records.count_outcomes()
+    records.requeue()
     track(records.conn)
 
 
