@@ -104,16 +104,14 @@ def read_replay(replay_id: str) -> shapes.DetailedReplay:
 @accepts_json_body(shapes.ReplayStart)
 def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Start a drafted replay. Starting it again has no effect."""
-    started = ops.bulk.start_drafted_action(
-        ctx,
-        Replay,
-        parse_path_id(replay_id, "replay"),
-        asked=body,
-        reason=body.get("reason"),
-        rate=body.get("rate_per_second"),
-        newest_first=_is_newest_first(body),
-        confirm=body.get("confirm"),
-    )
+    id_ = parse_path_id(replay_id, "replay")
+    terms = {
+        "reason": body.get("reason"),
+        "rate": body.get("rate_per_second"),
+        "newest_first": _is_newest_first(body),
+        "confirm": body.get("confirm"),
+    }
+    (started,) = ops.bulk.start_drafts(ctx, Replay, {id_: terms}, asked=body)
     return convert.bulk_replay_json(started)
 
 
@@ -193,9 +191,8 @@ def read_discard(discard_id: str) -> shapes.Discard:
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Start a drafted discard. Starting it again has no effect."""
     id_ = parse_path_id(discard_id, "discard")
-    started = ops.bulk.start_drafted_action(
-        ctx, Discard, id_, asked=body, reason=body.get("reason"), confirm=body.get("confirm")
-    )
+    terms = {"reason": body.get("reason"), "confirm": body.get("confirm")}
+    (started,) = ops.bulk.start_drafts(ctx, Discard, {id_: terms}, asked=body)
     return _discard_json(started)
 
 

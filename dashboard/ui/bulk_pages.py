@@ -179,7 +179,7 @@ def _start_chosen[BulkActionT: BulkAction](
         }
         for each in choice.chosen
     }
-    ops.bulk.start_drafts_together(
+    ops.bulk.start_drafts(
         ctx, type(choice.chosen[0]), terms, asked={"reason": reason}, timeout=SLOW_QUERY_TIMEOUT
     )
 

@@ -94,8 +94,9 @@ def _confirm_and_start_action[BulkActionT: BulkAction](
     except click.ClickException, click.Abort:
         ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
-    asked = {"confirm": count}
-    return ops.bulk.start_drafted_action(db, kind, action.id, asked=asked, confirm=action.eligible)
+    terms = {"confirm": action.eligible}
+    (started,) = ops.bulk.start_drafts(db, kind, {action.id: terms}, asked={"confirm": count})
+    return started
 
 
 @click.group("dlq", cls=GroupWithExamples)

@@ -275,27 +275,7 @@ def _draft_transaction(
 # Starting and stopping
 
 
-def start_drafted_action[BulkActionT: BulkAction](
-    ctx: OperationContext,
-    kind: type[BulkActionT],
-    id_: UUID,
-    *,
-    asked: Mapping[str, object],
-    timeout: str | None = None,
-    is_follow_up: bool = False,
-    **terms: Any,  # noqa: ANN401 - passed to the store's start_replay or start_action
-) -> BulkActionT:
-    """Start a draft. A refusal is audited with ``asked``.
-
-    The tenant's replay limit does not stop a follow-up, whose request has passed it already.
-    """
-    (started,) = start_drafts_together(
-        ctx, kind, {id_: terms}, asked=asked, timeout=timeout, is_follow_up=is_follow_up
-    )
-    return started
-
-
-def start_drafts_together[BulkActionT: BulkAction](
+def start_drafts[BulkActionT: BulkAction](
     ctx: OperationContext,
     kind: type[BulkActionT],
     terms_by_id: Mapping[UUID, Mapping[str, Any]],
@@ -304,7 +284,12 @@ def start_drafts_together[BulkActionT: BulkAction](
     timeout: str | None = None,
     is_follow_up: bool = False,
 ) -> list[BulkActionT]:
-    """Start all of these drafts or none, so that an ordered subscription gets them in one order."""
+    """Start all of these drafts or none, so that an ordered subscription gets them in one order.
+
+    Each draft's terms go to the store's ``start_replay`` or ``start_action``. A refusal is audited
+    with ``asked``. The tenant's replay limit does not stop a follow-up, whose request has passed it
+    already.
+    """
     start: Callable[..., Any] = partial(bulk.start_action, kind=kind)
     if kind is Replay:
         for id_ in terms_by_id:
@@ -326,7 +311,7 @@ def start_own_draft[BulkActionT: BulkAction](
 ) -> BulkActionT:
     """Start a draft as it is, for an operation that has just made it."""
     asked = {"reason": draft.reason}
-    return start_drafted_action(ctx, type(draft), draft.id, asked=asked, is_follow_up=is_follow_up)
+    return start_drafts(ctx, type(draft), {draft.id: {}}, asked=asked, is_follow_up=is_follow_up)[0]
 
 
 def change_action_state[BulkActionT: BulkAction](
