@@ -546,6 +546,7 @@ class SubscriptionReplayProgress(_ReplayCounts):
 
     subscription_id: UUID
     name: str | None  # None if the subscription no longer exists
+    tenant: str | None
     eligible: int
     requeued: int
     is_done: bool
@@ -556,7 +557,6 @@ class SubscriptionReplayProgress(_ReplayCounts):
     passed_on: int
     paused_reason: str | None  # why this part paused itself; None unless it has
     waits_for: ReplayWait | None
-    pace: float  # recent attempts a second
 
 
 @dataclass(frozen=True, slots=True)

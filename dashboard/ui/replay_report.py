@@ -4,7 +4,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from http import HTTPStatus
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -22,12 +21,12 @@ from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import replay_progress
 from fencepost.deliveries.filters import DeliveryFilter, parse_non_negative_int
 from fencepost.deliveries.replay_progress import ReplayFailureCause
+from fencepost.deliveries.retry import format_status_with_phrase
 from fencepost.models import ErrorClass, Replay, ShareOfReplay, SubscriptionReplayProgress
 
 PARTS_PER_PAGE: Final = 20
 _LATEST_DELIVERIES_SHOWN: Final = 8
 _WAITING_STYLE: Final = StateStyle("Waiting", "warn", "clock")
-_STATUS_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 def describe_replay(replay: Replay) -> str:
@@ -146,7 +145,7 @@ class ReplayReport:
         if is_portal_request():
             return presentation.describe_attempt_outcome(cause.status, cause.error)
         if cause.status:
-            return f"{cause.status} {_STATUS_PHRASES.get(cause.status, '')}".strip()
+            return format_status_with_phrase(cause.status)
         return presentation.error_class_label(cause.error)
 
     @cached_property

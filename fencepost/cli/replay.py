@@ -24,7 +24,6 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.replay_progress import describe_part, describe_progress
 from fencepost.errors import ConflictError
 from fencepost.models import Replay, ReplayProgress
-from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.configuration.tenant_names import read_tenant_names
 from fencepost.store.sending import bulk
 
@@ -92,10 +91,7 @@ def show(replay_id: UUID, limit: int, *, as_json: bool) -> None:
     with open_session() as db:
         replay = ops.bulk.get_action(db, Replay, replay_id)
         parts = ops.bulk.list_replay_parts(db, replay, limit=limit)
-        tenants = [
-            part.name and get_subscription(db.conn, part.subscription_id, with_removed=True).tenant
-            for part in parts
-        ]
+        tenants = [part.tenant for part in parts]
         tenant_names = read_tenant_names(db.conn, tenants)
         part_count = ops.bulk.summarize_replay_parts(db, replay).count
         causes = ops.bulk.count_replay_failures(db, replay)

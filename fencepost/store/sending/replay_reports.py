@@ -5,12 +5,11 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import scalar_row
 
 from fencepost.deliveries.replay_progress import ReplayFailureCause
 from fencepost.models import ShareOfReplay
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_value
+from fencepost.store.rows import fetch_all, fetch_column, fetch_value
 
 _SQL = load_named_statements("sending/replay_reports.sql")
 
@@ -30,8 +29,7 @@ def shares_a_subscription(conn: Connection[Any], replay_id: UUID, other_id: UUID
 def list_latest_delivery_ids(conn: Connection[Any], replay_id: UUID, limit: int) -> list[UUID]:
     """List the deliveries that a replay has tried last, followed by those that are queued."""
     params = {"id": replay_id, "limit": limit, "looks": _LOOKS_FOR_LATEST}
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cur.execute(_SQL.list_latest_delivery_ids, params).fetchall()
+    return fetch_column(conn, _SQL.list_latest_delivery_ids, params)
 
 
 def list_shares_of_operators_replays(conn: Connection[Any], limit: int) -> Sequence[ShareOfReplay]:

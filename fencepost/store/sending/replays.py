@@ -41,12 +41,10 @@ class ReplayPartsSummary:
     Attributes:
         count: the number of parts.
         largest: the most eligible deliveries in any part.
-        longest: the most deliveries left to requeue in any part, which determines the end time.
     """
 
     count: int
     largest: int
-    longest: int
 
 
 def draft_replay(
@@ -160,7 +158,7 @@ def find_replay_part(
 def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
     summary = fetch_one(conn, ReplayPartsSummary, _SQL.summarize_replay_parts, {"id": replay_id})
-    return summary or ReplayPartsSummary(0, 0, 0)
+    return summary or ReplayPartsSummary(0, 0)
 
 
 def start_replay(

@@ -55,8 +55,8 @@ parts AS (
 SELECT {columns} FROM drafted
 
 -- name: list_replay_parts
-SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NULL AS is_done,
-       p.skipped, p.sending, p.delivered, p.failed, p.passed_on, p.paused_reason, p.waits_for, p.pace
+SELECT p.subscription_id, s.name, s.tenant, p.eligible, p.requeued, p.next_batch_at IS NULL AS is_done,
+       p.skipped, p.sending, p.delivered, p.failed, p.passed_on, p.paused_reason, p.waits_for
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
  WHERE p.replay_id = %(id)s AND (%(sub)s::uuid IS NULL OR p.subscription_id = %(sub)s)
@@ -65,8 +65,7 @@ SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NUL
  LIMIT %(limit)s OFFSET %(offset)s
 
 -- name: summarize_replay_parts
-SELECT count(*) AS count, coalesce(max(p.eligible), 0) AS largest,
-       coalesce(max(p.eligible - p.requeued - p.skipped) FILTER (WHERE p.next_batch_at IS NOT NULL), 0) AS longest
+SELECT count(*) AS count, coalesce(max(p.eligible), 0) AS largest
   FROM webhook_replay_parts p
  WHERE p.replay_id = %(id)s
 

@@ -113,7 +113,7 @@ def test_replay_rate_applies_per_subscription(
         pass
     parts = replays.list_replay_parts(db, found.id)
     assert [(part.requeued, part.is_done) for part in parts] == [(2, False)] * 3
-    assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(3, 5, 3)
+    assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(3, 5)
 
 
 def test_replay_can_be_paused_resumed_and_cancelled(

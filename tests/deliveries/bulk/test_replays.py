@@ -81,7 +81,7 @@ def test_draft_counts_ineligible_by_reason_and_eligible_by_subscription(
     assert (found.matched, found.eligible, found.already_delivered) == (15, 7, 2)
     parts = replays.list_replay_parts(db, found.id)
     assert [(part.subscription_id, part.eligible) for part in parts] == [(sub, 4), (other, 3)]
-    assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(2, 4, 4)
+    assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(2, 4)
     shown = detailed_replay_json(found, parts)
     assert shown["not_eligible"] == found.not_eligible
     part = shown["subscriptions"][0]
