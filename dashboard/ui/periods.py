@@ -177,7 +177,7 @@ def is_widened_to_hours(since: datetime | timedelta, until: datetime | timedelta
 
 
 def explain_period(since: datetime | timedelta, until: datetime | timedelta | None) -> str:
-    """Say why the figures for these bounds are of another period. Empty if they are not."""
+    """Return why the figures for these bounds are of another period, or "" if they are not."""
     named = describe_window(resolve_period(since, until, g.now))
     if is_widened_to_hours(since, until):
         return f"Statistics older than a day are kept by the hour, so the period is {named}."

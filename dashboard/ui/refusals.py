@@ -1,4 +1,4 @@
-"""Says why a form was refused, in the form's own words.
+"""Why a form was refused, in the form's own words.
 
 A view catches ``REFUSALS``, and renders its form again with what was sent and ``faults_of``.
 """

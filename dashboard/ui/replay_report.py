@@ -49,7 +49,7 @@ def replay_look(replay: Replay | ShareOfReplay) -> StateStyle:
 
 
 class PartRow(NamedTuple):
-    """A subscription's share of a replay, and its state in words."""
+    """A subscription's part of a replay, and its state in words."""
 
     part: SubscriptionReplayProgress
     says: str

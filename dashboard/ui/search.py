@@ -336,13 +336,14 @@ def _words_besides(words: Sequence[str], used: str) -> list[str]:
 
 
 def _find_tenants(words: Sequence[str]) -> tuple[str, set[str]]:
-    """Return the word that names the fewest tenants, and those: a word of their label begins so."""
+    """Return the word that names the fewest tenants, and those tenants."""
     names = [word for word in words if len(word) >= MIN_SEARCH_PREFIX_LENGTH and not g.actor.tenant]
     found = {name: tenants for name in names[:_MAX_WORDS] if (tenants := _tenants_named(name))}
     return min(found.items(), key=lambda each: len(each[1]), default=("", set()))
 
 
 def _tenants_named(name: str) -> set[str]:
+    """Return the tenants in whose id or name a word begins with ``name``."""
     pattern = re.compile(rf"(?<![a-z]){re.escape(name)}", re.IGNORECASE)
     candidates = search_tenants(ctx.conn, name, limit=MAX_SEARCH_HITS)
     return {each.id for each in candidates if pattern.search(tenant_label(each.id, each.name))}

@@ -216,7 +216,7 @@ def reveal_payload(event_id: str) -> Response:
 @blueprint.get("/events/<event_id>/confirm/erase")
 @requires_role("admin")
 def confirm_erasure(event_id: str) -> Response:
-    """Say what erasing an event's payload gives up, and ask for confirmation."""
+    """Show what erasing an event's payload gives up, and ask for confirmation."""
     return _render_erasure_question(_find_event(event_id))
 
 

@@ -32,12 +32,15 @@ def parse_float(text: str) -> float:
 
 
 def loads(text: str | bytes) -> Any:  # noqa: ANN401 - any JSON value
-    """Like ``json.loads``."""
+    """Parse JSON, and remember how its numbers were written."""
     return json.loads(text, parse_float=parse_float)
 
 
 def dumps(document: object, **options: Any) -> str:  # noqa: ANN401 - those of json.dumps
-    """Like ``json.dumps``. That has no hook for floats, so they pass through it as marked text."""
+    """Serialize a document, with its numbers as they were written.
+
+    ``json.dumps`` has no hook for floats, so they pass through it as marked text.
+    """
     mark = secrets.token_hex(16)
 
     def mark_numbers(value: object) -> object:

@@ -89,7 +89,7 @@ class SendingConditions:
     workers: int  # the number of running workers
     last_beat: datetime | None  # the most recent heartbeat of any worker
     behind: UUID | None  # in an ordered subscription, the earlier delivery that must finish first
-    awaited_replay: UUID | None = None  # likewise, a replay that has earlier ones left
+    awaited_replay: UUID | None = None  # a running replay that must send earlier ones first
     trouble: str | None = None  # why no worker can claim deliveries, if that is the case
     tenant_paused_reason: str | None = None
     tenant_max_in_flight: int | None = None

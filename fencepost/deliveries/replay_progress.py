@@ -57,8 +57,8 @@ def _describe_outlook(replay: Replay, *, has_worker: bool) -> str:
     if replay.state == "PAUSED":
         return "the rest is paused"
     if progress.not_started:
-        return _say_that(progress.not_started, "not sent")
-    return _say_that(progress.skipped, "skipped") if progress.skipped else ""
+        return _format_count_that_was(progress.not_started, "not sent")
+    return _format_count_that_was(progress.skipped, "skipped") if progress.skipped else ""
 
 
 def _describe_running(replay: Replay) -> str:
@@ -72,12 +72,12 @@ def _describe_running(replay: Replay) -> str:
     return ", but ".join(clauses)
 
 
-def _say_that(count: int, participle: str) -> str:
+def _format_count_that_was(count: int, participle: str) -> str:
     return f"{count:,} {'was' if count == 1 else 'were'} {participle}"
 
 
 def describe_part(part: SubscriptionReplayProgress, replay: Replay) -> str:
-    """Say why a subscription's share is paused or waits, or else how far it is."""
+    """Return why a subscription's part is paused or waits, or else how far it is."""
     progress = part.progress
     if not (progress.not_started or progress.in_flight):
         return "Done"

@@ -131,8 +131,9 @@ class IncidentReport:
         return any(self._sends_here(replay) for replay in self.replays if replay.state == "RUNNING")
 
     def _sends_here(self, replay: Replay) -> bool:
-        part = self.shared_replays.get(replay.id)
-        return not (part.is_done or part.paused_reason) if part else not replay.paused_parts
+        if part := self.shared_replays.get(replay.id):
+            return not (part.is_done or part.paused_reason)
+        return not replay.paused_parts
 
     @property
     def is_endpoint_answering(self) -> bool:

@@ -68,7 +68,7 @@ def list_started_actions[BulkActionT: BulkAction](
 def list_competing_actions[BulkActionT: BulkAction](
     ctx: OperationContext, action: BulkActionT, maximum: int
 ) -> Sequence[BulkActionT]:
-    """List the unfinished actions of a draft's kind; of replays, those to its subscriptions."""
+    """List the unfinished actions of a draft's kind. A replay must share a subscription with it."""
     others = bulk.list_running_actions(ctx.conn, type(action), maximum)
     if not isinstance(action, Replay):
         return others

@@ -1,4 +1,4 @@
-"""Says how much a removal or an erasure gives up, before somebody confirms it."""
+"""How much a removal or an erasure gives up, before somebody confirms it."""
 
 from collections.abc import Sequence
 from uuid import UUID
@@ -13,7 +13,7 @@ from fencepost.text import format_count_with_noun
 
 
 def describe_removal(ctx: OperationContext, subs: Sequence[Subscription]) -> str:
-    """Say what can never be sent once these subscriptions are removed."""
+    """Describe what can never be sent once these subscriptions are removed."""
     counts = count_unsent_deliveries(ctx.conn, [sub.id for sub in subs], MAX_COUNTED + 1).values()
     missed = Account()
     for sub in subs:
@@ -28,14 +28,14 @@ def describe_removal(ctx: OperationContext, subs: Sequence[Subscription]) -> str
 
 
 def describe_tenant_removal(ctx: OperationContext, tenant: str) -> str:
-    """Say how many subscriptions end with a tenant, and what they can then never be sent."""
+    """Count a tenant's subscriptions, and describe what their removal gives up."""
     subs = read_all_subscriptions(ctx.conn, tenant=tenant)
     count = format_count_with_noun(len(subs), "subscription")
     return f"It has {count}. {describe_removal(ctx, subs)}"
 
 
 def describe_erasure(ctx: OperationContext, event_id: UUID) -> str:
-    """Say which of an event's deliveries can never be sent once its payload is erased."""
+    """Describe the deliveries that can never be sent once an event's payload is erased."""
     deliveries = list_event_deliveries(ctx.conn, event_id)
     unsent = [d for d in deliveries if d.current_state != "DELIVERED" and not d.is_discarded]
     dead = sum(each.current_state == "DLQ" for each in unsent)

@@ -28,7 +28,7 @@ class Percentiles(TypedDict):
 
 
 _START = "start of the period used: a whole minute, or a whole hour if it is over a day ago"
-_END = "end of the period used: rounded up likewise, and now at the latest"
+_END = "end of the period used: rounded up to a whole minute or hour, and now at the latest"
 Period = TypedDict(
     "Period",
     {

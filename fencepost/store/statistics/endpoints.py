@@ -35,8 +35,10 @@ RETRYING_DELIVERY_SCAN_LIMIT: Final = 3_000
 """How many of the newest failed deliveries are searched for those that are being retried."""
 
 _LAST_SUCCESS_SCAN_LIMIT: Final = 1_000
-_THOROUGH_SCAN_LIMIT: Final = 5_000  # deliveries, since a replay makes old ones succeed
 """How many rollups are searched for a subscription's last success. 1,000 hours are 41 days."""
+
+_THOROUGH_SCAN_LIMIT: Final = 5_000
+"""How many deliveries a thorough search for it reads, since a replay makes old ones succeed."""
 
 
 @dataclass(frozen=True, slots=True)
