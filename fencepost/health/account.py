@@ -85,6 +85,7 @@ class Account:
     """How many events are in each ``Place``.
 
     Attributes:
+        taken_back: the discarded events that were sent again after the incident was settled.
         to_close: the erased events that are not discarded yet. ``erased_waiting`` of them are
             no dead letters yet.
         untried: the missing deliveries that a filter may still leave out.
@@ -108,6 +109,7 @@ class Account:
     paused: int = 0
     dead: int = 0
     discarded: int = 0
+    taken_back: int = 0
     filtered: int = 0
     erased: int = 0
     to_close: int = 0
@@ -267,7 +269,7 @@ class Account:
         erased = sum(each.erased for each in periods)
         discard_verb = "cancelled" if for_customer else "discarded"
         kinds = (
-            (Place.DISCARDED, self.discarded, discard_verb),
+            (Place.DISCARDED, self.discarded - self.taken_back, discard_verb),
             (Place.ERASED, self.erased + erased, "erased"),
             (Place.PASSED_BY, given_up, "given up"),
         )

@@ -286,18 +286,14 @@ class Judge:
             is_right &= name != "touched" or int(count) == account["affected"]
             require(is_right, "page and API agree", f"{name} {count} {account} {apart}")
             if int(count) and name != "touched":
-                self._check_rows(endpoint, name, html.unescape(url), int(count), person)
+                self._check_rows(endpoint, incident, name, html.unescape(url), int(count), person)
 
     def _check_count_stays(self, endpoint, incident, account):
-        """Retention takes events, and a settled incident lacks one that is being sent again."""
+        """Only retention and a removal take events from an incident."""
         is_aged = self._ledger.now - incident.began_at >= RETENTION
-        is_sent_again = incident.settled_at and any(
-            each.earlier_ends and each.changed_at >= incident.settled_at
-            for each in endpoint.owed.values()
-        )
         details = f"{self._affected[incident.id]} before {account}"
         is_kept = account["affected"] >= self._affected[incident.id]
-        is_excused = is_aged or is_sent_again or endpoint.removed_at
+        is_excused = is_aged or endpoint.removed_at
         require(is_kept or is_excused, "a counted event stays in its incident", details)
         self._affected[incident.id] = account["affected"]
 
@@ -341,13 +337,17 @@ class Judge:
         ]
         require(len(cured) <= account["arrived"], "arrived", details)
 
-    def _check_rows(self, endpoint, name, url, count, person):
+    def _check_rows(self, endpoint, incident, name, url, count, person):
         """Check that a count links to a list of exactly the rows that it counts."""
         require(url, "a figure opens its rows", f"{name} has no link")
         page = person.open(url)
         rows = self._screens.api_list(_in_api(url))
         ids = [row.get("event_id", row["id"]) for row in rows]
-        places = Counter(self._ledger.place(endpoint, endpoint.owed[id_]) for id_ in ids)
+        places = Counter()
+        for owed in (endpoint.owed[id_] for id_ in ids):
+            # A settled incident keeps the former place of an event that is sent again.
+            is_kept = incident.settled_at and name in dict(owed.earlier_ends)
+            places[name if is_kept else self._ledger.place(endpoint, owed)] += 1
         require(places == {name: count}, "a figure opens its rows", f"{url} has {places}")
         shown = {id_ for row in rows if (id_ := row["id"]) in page}
         require(len(shown) >= min(count, 25), "a figure opens its rows", f"{url} shows {shown}")

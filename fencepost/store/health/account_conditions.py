@@ -33,8 +33,8 @@ _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     Place.WAITING: (_SQL.is_queued, _SQL.is_leased),
     Place.PAUSED: (_SQL.is_queued,),
     Place.DEAD: (_SQL.is_dead_letter,),
-    Place.DISCARDED: (_SQL.was_discarded_in_incident,),
-    Place.FILTERED: (_SQL.was_discarded_in_incident,),
+    Place.DISCARDED: HISTORY,
+    Place.FILTERED: HISTORY,
     Place.ERASED: (_SQL.is_queued, _SQL.is_dead_letter, _SQL.was_discarded_in_incident),
 }
 
@@ -87,9 +87,11 @@ def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
         )
         for part in parts
     ]
-    place = filled(_SQL.delivery_place)
+    has_history = parts != LACKING
+    place = filled(_SQL.place_in_incident if has_history else _SQL.delivery_place)
     return sql.SQL(template).format(
         place=place,
+        is_sent_again=filled(_SQL.is_sent_again_after_settling) if has_history else False,
         kind=sql.SQL(_SQL.kind_apart).format(place=place),
         rows=sql.SQL(" UNION ALL ").join(rows),
     )
@@ -106,7 +108,7 @@ def bounds_params(incidents: Collection[Incident]) -> dict[str, object]:
 
 def part_condition(part: str) -> sql.Composable:
     """Return the condition that delivery ``d`` is in one part of the account of ``f_incident``."""
-    place = fill_in(_SQL.delivery_place, "d.subscription_id")
+    place = fill_in(_SQL.place_in_incident, "d.subscription_id")
     kind = sql.SQL(_SQL.kind_apart).format(place=place)
     return sql.SQL(_SQL.is_in_part).format(kind=kind, part=part)
 
@@ -125,7 +127,7 @@ def list_condition(
         sub_sql = _incident_column("subscription_id", has_span=False)
     filled = partial(fill_in, sub=sub_sql)
     is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(
-        filled(_SQL.delivery_place), place
+        filled(_SQL.place_in_incident if incident else _SQL.delivery_place), place
     )
     parts = _PARTS_BY_PLACE[place]
     if not incident and not set(parts) <= set(LACKING):

@@ -22,6 +22,24 @@ CASE WHEN d.dead_reason = 'filtered' THEN 'filtered'
      WHEN {is_awaited_by_incident} OR d.last_error IS NOT NULL
           OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
 
+-- name: place_in_incident
+CASE WHEN d.dead_reason IS DISTINCT FROM 'filtered' AND {is_sent_again_after_settling} THEN {former_place}
+     ELSE {delivery_place} END
+
+-- name: is_sent_again_after_settling
+-- A settled incident lacks nothing, so such a delivery keeps its former place until it arrives.
+(d.current_state <> 'DELIVERED' AND NOT {includes_missing_deliveries}
+ AND (d.discarded_at IS NULL OR d.dead_at > {history_ended_at}) AND {former_place} IS NOT NULL)
+
+-- name: former_place
+-- How a delivery had ended since the incident began, before it was sent again.
+(SELECT CASE WHEN bool_or(a.state = 'DELIVERED') THEN 'arrived' WHEN bool_or(a.state = 'DISCARDED') THEN 'discarded' END
+   FROM webhook_delivery_attempts a
+  WHERE a.delivery_id = d.id AND a.seq < d.seq - 1 AND a.created_at >= {i[began_at]})
+
+-- name: has_arrived_or_is_sent_again
+(d.current_state = 'DELIVERED' OR {is_sent_again_after_settling})
+
 -- name: is_paused
 -- A tenant's pause also holds the deliveries of its removed subscriptions.
 (SELECT (s.state = 'paused' AND s.removed_at IS NULL) OR {has_paused_tenant}
@@ -64,12 +82,12 @@ d.subscription_id = {sub} AND d.worker_id IS NOT NULL
 d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
 
 -- name: has_arrived_late
-d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND {was_delayed}
+d.subscription_id = {sub} AND {has_arrived_or_is_sent_again} AND {was_delayed}
 
 -- name: has_arrived_by_replay
 -- Deliveries outside was_delayed that a replay or backfill has delivered since the incident began.
 -- Stored 'replayed' steps name replays that ran in another database, from which the deliveries came.
--- The 'resent' steps list the deliveries that were sent again outside any of these replays.
+-- The 'resent' steps list the deliveries that were sent again outside any of these replays, or are older than the incident.
 (d.replay_id = ANY (ARRAY(
      SELECT r.id FROM webhook_started_replays r
       WHERE r.subscription_id = {sub} AND r.id >= fencepost_uuid7_floor({i[began_at]} - interval '1 hour')
@@ -79,7 +97,7 @@ d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND {was_delayed}
  OR d.id = ANY (ARRAY(
      SELECT unnest(s.note::uuid[]) FROM webhook_incident_steps s
       WHERE s.incident_id = %(f_incident)s AND s.kind = 'resent')))
-AND (d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND NOT ({was_delayed})) IS TRUE
+AND (d.subscription_id = {sub} AND {has_arrived_or_is_sent_again} AND NOT ({was_delayed})) IS TRUE
 
 -- name: was_discarded_in_incident
 -- What was still missing when an incident was ended for good stays in its account, however late it is discarded.
@@ -157,6 +175,7 @@ SELECT o.id, c.*
               count(*) FILTER (WHERE d.place = 'held') AS paused,
               count(*) FILTER (WHERE d.place = 'dead') AS dead,
               count(*) FILTER (WHERE d.place = 'discarded') AS discarded,
+              count(*) FILTER (WHERE d.place = 'discarded' AND d.is_sent_again) AS taken_back,
               count(*) FILTER (WHERE d.place = 'filtered') AS filtered,
               count(*) FILTER (WHERE d.place = 'erased') AS erased,
               count(*) FILTER (WHERE d.place = 'erased' AND d.discarded_at IS NULL) AS to_close,
@@ -169,7 +188,7 @@ SELECT o.id, c.*
               min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_paused_at,
               max(coalesce(d.dead_at, d.created_at)) FILTER (WHERE d.place <> 'arrived' AND d.discarded_at IS NULL) AS dated
          FROM (SELECT {place} AS place, {kind} AS kind, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
-                      {is_on_hold} AS is_on_hold,
+                      {is_on_hold} AS is_on_hold, {is_sent_again} AS is_sent_again,
                       d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe
                  FROM ({rows}) d OFFSET 0) d
         GROUP BY 1) c

@@ -205,14 +205,16 @@ SELECT i.id, g.at, CASE WHEN g.is_erased THEN 'erased' ELSE 'discarded' END, g.n
 -- name: add_resent_steps
 -- Note the arrivals that an incident's account cannot find by their bulk replay:
 -- those that were replayed one by one, or by a replay that is older than the incident.
+-- A later replay overwrites replay_id, so also note those that are older than the incident themselves.
 INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
 SELECT i.id, max(d.updated_at), 'resent', array_agg(d.id)::text
   FROM unnest(%(ids)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
-       SELECT d.id, d.subscription_id, d.replay_id, d.updated_at FROM webhook_deliveries d WHERE d.id = o.id OFFSET 0) d
+       SELECT d.id, d.subscription_id, d.replay_id, d.created_at, d.updated_at
+         FROM webhook_deliveries d WHERE d.id = o.id OFFSET 0) d
   JOIN webhook_incidents i ON i.subscription_id = d.subscription_id AND d.updated_at >= i.began_at
  WHERE (i.closed_at IS NULL OR i.settled_at IS NULL OR d.updated_at <= i.closed_at)
-   AND (d.replay_id > fencepost_uuid7_floor(i.began_at)) IS NOT TRUE
+   AND (d.replay_id > fencepost_uuid7_floor(i.began_at) AND d.created_at >= i.began_at) IS NOT TRUE
  GROUP BY i.id
     ON CONFLICT DO NOTHING
 

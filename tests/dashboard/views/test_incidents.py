@@ -173,6 +173,45 @@ def test_an_event_that_dies_after_its_incident_stays_in_it(
     assert find("dead_at IS NOT NULL AND discarded_at IS NULL") == [older, later]
 
 
+def test_a_settled_incident_keeps_an_event_that_is_sent_again(
+    app, operator, post, records, incident
+):
+    def check(arrived, discarded):
+        for client, root in ((operator, ""), (portal_client(app, records), "/portal")):
+            page = client.get(root + url).text
+            assert not re.search("discarded|cancelled", text(page, "headline", "</h1>"))
+            expected = {"touched": 5, "arrived": arrived, "waiting": 0, "dead": 0}
+            assert counts(page) == expected | ({"discarded": discarded} if discarded else {})
+            for count, link in account(page).values():
+                assert not count or matches(client, link) == str(count), link
+
+    url = f"/incidents/{incident}"
+    older, resent, discarded, _ = records.value(
+        "SELECT array_agg(id ORDER BY id) FROM webhook_deliveries WHERE dead_at IS NOT NULL"
+    )
+    records.discard(discarded)
+    post(operator, f"{url}/send-missing", count="3", apart="1")
+    deliver_what_is_due(records)
+    for seconds in (100, 1100):
+        pass_time(records.conn, seconds)
+        track(records.conn)
+    assert records.value(
+        "SELECT settled_at < closed_at FROM webhook_incidents WHERE id = %s", incident
+    )
+
+    pass_time(records.conn, 1200)
+    for id_ in (older, resent, discarded):
+        records.send_again(id_)
+    # A later bulk replay would take the delivery over.
+    records.conn.execute("UPDATE webhook_deliveries SET replay_id = NULL WHERE id = %s", (older,))
+    check(arrived=4, discarded=1)
+    records.send(older, 200)
+    records.send(resent, 404)
+    records.discard(resent)
+    records.send(discarded, 200)
+    check(arrived=5, discarded=0)
+
+
 def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident):
     dead = "SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL ORDER BY id DESC OFFSET %s"
     records.discard(records.value(dead, 0))
