@@ -101,7 +101,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
     "last_error": "the class of the last failure",
     "last_seen_at": "when it was last used",
     "last_status": "the status of the last response",
-    "last_success_at": "its last successful delivery",
+    "last_success_at": "its last successful delivery, perhaps rounded down to a minute or hour",
     "latency_ms": "how long the request took",
     "lease_expires_at": "when the lease ends, unless it is renewed",
     "lease_expiries": "leases that ran out",
