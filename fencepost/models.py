@@ -259,12 +259,12 @@ class TenantHealthStats:
     """Health figures for a tenant's endpoints."""
 
     endpoints: int
-    backlog: int  # the number of unfinished deliveries, counted up to MAX_ROWS_SAMPLED
+    backlog: int  # the number of unfinished deliveries, counted up to MAX_ROWS_COUNTED
     dead_letters: int
     # The start of the longest ongoing run of failures among the tenant's endpoints.
     failing_since: datetime | None
     last_success_at: datetime | None
-    # For a removed tenant, the number of events not erased yet, counted up to MAX_ROWS_SAMPLED.
+    # For a removed tenant, the number of events not erased yet, counted up to MAX_ROWS_COUNTED.
     events_to_erase: int | None = None
 
 

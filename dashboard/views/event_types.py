@@ -9,11 +9,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.catalogue import importing, written_json
-from fencepost.catalogue.entries import (
-    MAX_SCHEMA_MISMATCHES_COUNTED,
-    EventType,
-    example_mismatch_warning,
-)
+from fencepost.catalogue.entries import EventType, example_mismatch_warning
 from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
@@ -64,7 +60,6 @@ def index() -> Response:
         page=page,
         pages=pages,
         wanted=search_text,
-        maximum=MAX_SCHEMA_MISMATCHES_COUNTED,
     )
 
 
@@ -78,7 +73,6 @@ def show(event_type: str) -> Response:
         entry=entry,
         texts=_event_type_to_form_values(entry),
         problem=example_mismatch_warning(entry.example, entry.schema),
-        maximum=MAX_SCHEMA_MISMATCHES_COUNTED,
     )
 
 

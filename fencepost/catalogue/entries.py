@@ -25,7 +25,6 @@ PayloadValidationMode = Literal["off", "note", "refuse"]
 VALIDATION_MODES: Final = get_args(PayloadValidationMode)
 MAX_DESCRIPTION_LENGTH: Final = 20_000
 MAX_GROUP_OR_LABEL_LENGTH: Final = 100
-MAX_SCHEMA_MISMATCHES_COUNTED: Final = 1000
 FEATURE_FLAG_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_SCHEMA_OR_EXAMPLE_BYTES: Final = (
@@ -95,7 +94,8 @@ class EventTypeWithUsage(EventType):
     described: bool = True
     has_schema: bool = False
     last_published_at: datetime | None = None
-    mismatches: int = 0  # retained events that broke the schema; counted up to a limit
+    mismatches: int = 0  # retained events that broke the schema
+    mismatches_cap: int = 0  # a count above this means "more than this"
     findings: Sequence[Any] = ()  # the newest schema violations, from list_payload_check_failures
 
 

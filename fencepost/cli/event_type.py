@@ -10,11 +10,7 @@ import click
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.catalogue import importing, written_json
-from fencepost.catalogue.entries import (
-    MAX_SCHEMA_MISMATCHES_COUNTED,
-    VALIDATION_MODES,
-    EventTypeWithUsage,
-)
+from fencepost.catalogue.entries import VALIDATION_MODES, EventTypeWithUsage
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
@@ -197,8 +193,8 @@ def _print_event_type(entry: EventTypeWithUsage, *, as_json: bool) -> None:
     facts: dict[str, object] = {
         **json_from_attributes(shapes.CatalogueEntry, entry, description=None)
     }
-    if entry.mismatches > MAX_SCHEMA_MISMATCHES_COUNTED:
-        facts["mismatches"] = f"more than {MAX_SCHEMA_MISMATCHES_COUNTED}"
+    if entry.mismatches > entry.mismatches_cap:
+        facts["mismatches"] = f"more than {entry.mismatches_cap}"
     print_name_value_lines(
         {name.replace("_", " "): value for name, value in facts.items() if value != ""}
     )

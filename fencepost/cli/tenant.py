@@ -35,7 +35,7 @@ from fencepost.cli.waiting import (
 )
 from fencepost.errors import NotFoundError
 from fencepost.health.diagnosis import HealthDiagnosis
-from fencepost.models import MAX_ROWS_SAMPLED, Tenant
+from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, json_from_attributes, tenant_json
 from fencepost.store.configuration import tenants as store
@@ -157,7 +157,7 @@ def show(tenant: str, *, as_json: bool) -> None:
     if as_json:
         print_json(facts)
         return
-    capped: dict[object, str] = {MAX_ROWS_SAMPLED + 1: f"more than {MAX_ROWS_SAMPLED}"}
+    capped: dict[object, str] = {MAX_ROWS_COUNTED + 1: f"more than {MAX_ROWS_COUNTED}"}
     display_fields = _format_tenant_fields(facts, diagnosis)
     print_name_value_lines(
         {name.replace("_", " "): capped.get(value, value) for name, value in display_fields.items()}

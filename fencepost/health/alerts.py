@@ -145,8 +145,6 @@ _UNRESOLVED: Final = {
 RATE_MEASUREMENT_WINDOW: Final = timedelta(minutes=5)
 """The period over which alert rules compute rates, such as the share of retries."""
 DLQ_GROWTH_WINDOW: Final = timedelta(hours=1)
-MAX_DEAD_LETTERS_COUNTED: Final = 1_000
-"""Dead letters are counted up to this number, which then means "or more"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +223,7 @@ class Alert:
     @property
     def summary(self) -> str:
         """A one-sentence description, without the final period."""
-        more = " or more" if self.note or self.value >= MAX_DEAD_LETTERS_COUNTED else ""
+        more = " or more" if self.note else ""
         text = RULE_BY_ALERT_KIND[self.kind].says.format(
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",

@@ -10,7 +10,8 @@ from fencepost.deliveries.customer_wording import describe_attempt_outcome
 from fencepost.deliveries.reasons import CUSTOMERS_DOUBT_BY_WHOSE
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import qualified_subscription_name
-from fencepost.health.notices import MAX_DEAD_LETTERS_COUNTED, EndpointNotice
+from fencepost.health.notices import EndpointNotice
+from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.text import capitalize_first, format_count_with_noun, format_utc_minute
 
 _RESUME_ADVICE: Final = "Its events wait until you resume it."
@@ -151,7 +152,7 @@ def _dead_letters_to_mail_item(notice: EndpointNotice) -> MailItem:
     It suggests no fix: the failure may be over, and then we no longer know whose it was.
     """
     events = format_count_with_noun(notice.dead_letters, "event")
-    if notice.dead_letters >= MAX_DEAD_LETTERS_COUNTED:
+    if notice.dead_letters >= MAX_ROWS_COUNTED:
         events = f"at least {events}"
     cause = f"{describe_attempt_outcome(notice.status, notice.error)}."
     if notice.whose in CUSTOMERS_DOUBT_BY_WHOSE and not notice.status:

@@ -18,7 +18,6 @@ NOTICE_DAYS_BEFORE_CERT_EXPIRY: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
 MAIL_DEAD_LETTERS_AFTER: Final = timedelta(minutes=30)
 """Long enough for a replay, or for the next failure to open an incident that tells instead."""
 MAIL_DEAD_LETTERS_EVERY: Final = timedelta(days=1)
-MAX_DEAD_LETTERS_COUNTED: Final = 100
 
 NOTICES_SENT_AS_EVENTS: Final = {
     ("certificate_expiring", "expiring"): "has a client certificate that expires soon",

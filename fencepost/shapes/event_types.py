@@ -71,7 +71,11 @@ class CatalogueEntry(TypedDict):
     updated_at: Moment | None
     last_published_at: Annotated[Moment | None, Meta(description="null for bound tokens")]
     mismatches: Annotated[
-        int, Meta(description="retained events that broke the schema, up to 1,001; 0 if bound")
+        int,
+        Meta(
+            description="retained events that broke the schema, up to 100,001, or 1,001 if counting"
+            " takes over a second; 0 if bound"
+        ),
     ]
 
 

@@ -83,7 +83,7 @@ class Tenant(TypedDict):
 
 
 class DetailedTenant(Tenant):
-    """A tenant and how it is doing. For deliveries and events, 10,001 means more than 10,000."""
+    """A tenant and how it is doing. For deliveries and events, 100,001 means over 100,000."""
 
     endpoints: Count
     backlog: Annotated[int, Meta(description="unfinished deliveries")]

@@ -267,7 +267,7 @@ def erp(db):
 
 
 @pytest.mark.parametrize(
-    ("count", "events"), [(1, "1 event"), (10, "10 events"), (101, "at least 100 events")]
+    ("count", "events"), [(1, "1 event"), (10, "10 events"), (101, "101 events")]
 )
 def test_dead_letters_are_mailed_once(db, at, inbox, erp, count, events):
     lose(db, erp, count)

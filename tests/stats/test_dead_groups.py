@@ -11,7 +11,7 @@ from psycopg import Connection
 from psycopg.types.numeric import Int8Dumper
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.health.alerts import MAX_DEAD_LETTERS_COUNTED, AlertKind
+from fencepost.health.alerts import AlertKind
 from fencepost.store.health import alerts
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries
@@ -250,12 +250,13 @@ def test_listing_groups_and_a_groups_rows_reads_few_blocks(crowd: Explained) -> 
         assert crowd.blocks() < 1_000
 
 
-def test_alert_evaluation_reads_few_blocks_of_a_large_dlq(
+def test_alert_evaluation_reads_only_the_dead_letters_that_it_counts(
     crowd: Explained, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(alerts, "DLQ_GROWTH_WINDOW", timedelta(hours=30))
+    monkeypatch.setattr("fencepost.store.history.deliveries.MAX_ROWS_COUNTED", 2_000)
     crowd.plans.clear()
     (dead,) = alerts.read_threshold_breaches(crowd.conn)
-    assert (dead.kind, dead.value) == (AlertKind.DLQ_GROWING, MAX_DEAD_LETTERS_COUNTED)
+    assert (dead.kind, dead.value, dead.note) == (AlertKind.DLQ_GROWING, 2_000, "or more")
     assert crowd.whole_tables() == []
     assert crowd.blocks() < 500

@@ -12,7 +12,6 @@ from psycopg.types.json import set_json_loads
 
 from fencepost.catalogue import written_json
 from fencepost.catalogue.entries import (
-    MAX_SCHEMA_MISMATCHES_COUNTED,
     EventType,
     EventTypeWithUsage,
     ImportFileContents,
@@ -22,11 +21,13 @@ from fencepost.catalogue.entries import (
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import EVENT_TYPE_PATTERN, MAX_EVENT_TYPE_LENGTH
 from fencepost.store.history.audit import require_transaction, write_audit_entry
+from fencepost.store.history.deliveries import count_many_in_time
 from fencepost.store.history.events import list_payload_check_failures
 from fencepost.store.queries import encode_text_array, load_named_statements
 
 _SQL = load_named_statements("configuration/event_types.sql")
 _MAX_SCHEMA_MISMATCHES_LISTED: Final = 10
+_MAX_UNDESCRIBED_TYPES_LISTED: Final = 1_000
 _PRIVACY_FIELDS: Final = frozenset({"internal", "feature"})
 
 
@@ -71,10 +72,21 @@ def list_catalogue_entries(
 
     A connection that is bound to a tenant sees no published types.
     """
+    entries, _ = count_many_in_time(
+        conn,
+        lambda cap: list_entries_counted_up_to(conn, cap, name),
+        lambda entries: max((each.mismatches for each in entries), default=0),
+    )
+    return entries
+
+
+def list_entries_counted_up_to(
+    conn: Connection[Any], cap: int, name: str | None = None
+) -> list[EventTypeWithUsage]:
+    """Like ``list_catalogue_entries``, but stop each count of mismatches just above ``cap``."""
+    params = {"name": name, "cap": cap, "maximum": _MAX_UNDESCRIBED_TYPES_LISTED}
     cursor = conn.cursor(row_factory=class_row(EventTypeWithUsage))
-    return cursor.execute(
-        _SQL.list_catalogue_entries, {"name": name, "maximum": MAX_SCHEMA_MISMATCHES_COUNTED}
-    ).fetchall()
+    return cursor.execute(_SQL.list_catalogue_entries, params).fetchall()
 
 
 def get_catalogue_entry(conn: Connection[Any], name: str) -> EventTypeWithUsage:

@@ -17,13 +17,13 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
 -- because a producer that puts ids into its type names creates any number of types.
 -- BETWEEN and ORDER BY make the planner use the index to count the events
 -- that broke their JSON Schema (webhook_schema_findings), even if they all have one type.
-SELECT * FROM (
+SELECT *, %(cap)s::integer AS mismatches_cap FROM (
     SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated,
            t.updated_at, t.internal, t.feature, t.label,
            true AS described,
            t.schema IS NOT NULL AS has_schema, p.last_published_at,
            (SELECT count(*) FROM (SELECT FROM webhook_schema_findings f WHERE f.event_type BETWEEN t.name AND t.name
-                                   ORDER BY f.event_type LIMIT %(maximum)s + 1) f) AS mismatches
+                                   ORDER BY f.event_type LIMIT %(cap)s + 1) f) AS mismatches
       FROM webhook_event_types t LEFT JOIN webhook_published_types p USING (name)
      WHERE %(name)s::text IS NULL OR name = %(name)s
     UNION ALL

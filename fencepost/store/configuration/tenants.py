@@ -19,7 +19,7 @@ from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant_id
 from fencepost.models import (
     MAX_PORTAL_CONTACTS,
-    MAX_ROWS_SAMPLED,
+    MAX_ROWS_COUNTED,
     MAX_TENANT_CONTACTS,
     MAX_TENANT_FEATURES,
     UNEXPLAINED_PAUSE_REASON,
@@ -120,11 +120,11 @@ def read_health_and_erasure(
     conn: Connection[Any], tenant: Tenant, backlog: BacklogCounts | None = None
 ) -> TenantHealthStats:
     """Return a tenant's endpoint health and erasure progress. Pass ``backlog`` if already read."""
-    params = {"id": tenant.id, "maximum": MAX_ROWS_SAMPLED + 1}
+    params = {"id": tenant.id, "maximum": MAX_ROWS_COUNTED + 1}
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_tenant_health, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
     to_erase = fetch_value(conn, _SQL.count_events_to_erase, params) if tenant.removed_at else None
-    unfinished = min(backlog.unfinished, MAX_ROWS_SAMPLED + 1)
+    unfinished = min(backlog.unfinished, MAX_ROWS_COUNTED + 1)
     return TenantHealthStats(
         endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
     )

@@ -8,7 +8,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.events import is_own_type
-from fencepost.store.configuration.event_types import list_catalogue_entries
+from fencepost.store.configuration.event_types import list_entries_counted_up_to
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column
 from fencepost.subscriptions.conventions import WHITE_LABEL_EVENT_PREFIX
@@ -32,7 +32,7 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
     ]
     # A connection that is bound to a tenant sees only the event types that were added to the
     # catalogue, not those that were merely published.
-    entries = list_catalogue_entries(conn) if checked_patterns else []
+    entries = list_entries_counted_up_to(conn, 0) if checked_patterns else []
     if not any(entry.described for entry in entries):
         return {}
     return find_typos(checked_patterns, [entry.name for entry in entries])
@@ -40,7 +40,7 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
 
 def list_known_types(conn: Connection[Any]) -> list[str]:
     """List the catalogue's types and those of the newest events, which it may not have yet."""
-    names = [entry.name for entry in list_catalogue_entries(conn)]
+    names = [entry.name for entry in list_entries_counted_up_to(conn, 0)]
     return names + fetch_column(conn, _SQL.list_recent_event_types)
 
 

@@ -21,6 +21,7 @@ from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.health.routes import MIN_CUSTOMERS
 from fencepost.store.health.diagnoses import survey_blocked
 from fencepost.store.health.status import DatabaseStatus
+from fencepost.store.history.deliveries import count_many_in_time
 from fencepost.store.installation import checks
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
@@ -40,7 +41,6 @@ MAX_NEW_FAILING_ALERTS: Final = 200
 
 _CAUSE_DETAILS: Final = json.dumps({code: each.detail for code, each in REASON_BY_CODE.items()})
 _RULE_QUERIES: Final = {
-    AlertKind.DLQ_GROWING: _SQL.check_dlq_growing,
     AlertKind.RETRIES_HIGH: _SQL.check_retries_high,
     AlertKind.QUEUE_OLD: _SQL.check_queue_old,
     AlertKind.SUBSCRIPTION_PAUSED: _SQL.check_subscription_paused,
@@ -62,7 +62,9 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     """Return the measurements that have reached their thresholds, except failing subscriptions."""
     status = DatabaseStatus(conn)
     facts = {"oldest_event_at": status.oldest_event and status.oldest_event.created_at}
-    readings = [
+    dead = measure_recent_dead_letters(conn)
+    readings = [dead] if dead.value >= RULE_BY_ALERT_KIND[dead.kind].least else []
+    readings += [
         ThresholdBreach(kind, *row)
         for kind, query in _RULE_QUERIES.items()
         for row in conn.execute(query, _rule_query_params(kind) | facts).fetchall()
@@ -89,11 +91,17 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     return readings
 
 
-def count_recent_dead_letters(conn: Connection[Any]) -> float:
+def measure_recent_dead_letters(conn: Connection[Any]) -> ThresholdBreach:
     """Return what ``dlq.growing`` measures, also below its threshold."""
-    params = _rule_query_params(AlertKind.DLQ_GROWING) | {"least": 0}
-    ((_, count, _),) = conn.execute(_SQL.check_dlq_growing, params)
-    return float(count)
+
+    def count_up_to(cap: int) -> tuple[int, int]:
+        params = {"death_window": DLQ_GROWTH_WINDOW, "maximum": cap + 1}
+        ((count, rows_read),) = conn.execute(_SQL.count_recent_dead_letters, params)
+        return count, rows_read
+
+    (count, rows_read), cap = count_many_in_time(conn, count_up_to, lambda counts: counts[1])
+    note = "or more" if rows_read > cap else None
+    return ThresholdBreach(AlertKind.DLQ_GROWING, None, float(min(count, cap)), note)
 
 
 def open_and_close_alerts(
@@ -156,8 +164,6 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
         "least": RULE_BY_ALERT_KIND[kind].least,
         "among": RULE_BY_ALERT_KIND[kind].among,
         "figures_window": alerts.RATE_MEASUREMENT_WINDOW,
-        "death_window": DLQ_GROWTH_WINDOW,
-        "maximum": alerts.MAX_DEAD_LETTERS_COUNTED,
         "told_pauses": causes_told_to(Audience.OPERATOR, SubscriptionState.PAUSED),
     }
 

@@ -9,11 +9,10 @@ SELECT e.at IS NULL OR e.at > fencepost_now() OR fencepost_now() - e.at >= %(int
 -- Take the lock in a statement of its own, so that later statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
--- name: check_dlq_growing
+-- name: count_recent_dead_letters
 -- Count the recent dead letters that have not been replayed or discarded, and can still be sent.
--- The note is 'or more' if the count reached its limit.
-SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts AND s.removed_at IS NULL)::float8 AS value,
-       CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
+-- The second column counts the rows that were read, which may have reached the limit.
+SELECT count(*) FILTER (WHERE d.counts AND s.removed_at IS NULL), count(*)
   FROM (SELECT d.subscription_id,
                d.discarded_at IS NULL AND NOT {is_own_type(d.event_type)}
                -- Usually no event is erased, so checking that first saves the lookups.
@@ -25,7 +24,6 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts AND s.remo
          ORDER BY d.dead_at DESC
          LIMIT %(maximum)s) d
   LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
-HAVING count(*) FILTER (WHERE d.counts AND s.removed_at IS NULL) >= %(least)s
 
 -- name: subscriptions_with_local_errors
 -- The subscriptions whose requests fail inside the worker. They raise deliveries.blocked, so other rules skip them.

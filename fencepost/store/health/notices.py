@@ -27,12 +27,11 @@ from fencepost.health.messages import (
 from fencepost.health.notices import (
     MAIL_DEAD_LETTERS_AFTER,
     MAIL_DEAD_LETTERS_EVERY,
-    MAX_DEAD_LETTERS_COUNTED,
     MAX_RECIPIENT_ENDPOINTS,
     NOTICE_DAYS_BEFORE_CERT_EXPIRY,
     EndpointNotice,
 )
-from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION
+from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION, MAX_ROWS_COUNTED
 from fencepost.producer import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_internal_events
 from fencepost.store.health import accounts, mail
@@ -48,7 +47,7 @@ _SQL = load_named_statements("health/notices.sql")
 _NOTICES_PER_STATEMENT: Final = 200
 _NOTICE_CLAIM_PARAMS: Final = {
     "limit": _NOTICES_PER_STATEMENT,
-    "max_counted": MAX_DEAD_LETTERS_COUNTED,
+    "max_counted": MAX_ROWS_COUNTED,
     "mail_after": MAIL_DEAD_LETTERS_AFTER,
     "mail_every": MAIL_DEAD_LETTERS_EVERY,
     "causes": RECEIVER_FAULT_CODES,

@@ -54,12 +54,15 @@ def test_counts_of_missing_key_and_refused_rows_are_not_capped(records, monkeypa
 
 
 def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeypatch):
-    monkeypatch.setattr(alerts.alerts, "MAX_DEAD_LETTERS_COUNTED", 110)
+    monkeypatch.setattr(deliveries, "QUICK_COUNT_CAP", 3)
     ids = records.dead(records.subscription().id, 120)
     records.conn.execute(
         "UPDATE webhook_deliveries SET dead_at = fencepost_now() WHERE id = %s", ids[:1]
     )
     records.discard(ids[0])
+    whole = alerts.measure_recent_dead_letters(records.conn)
+    assert (whole.value, whole.note) == (119, None)
+    monkeypatch.setattr(deliveries, "MAX_ROWS_COUNTED", 109)
     (reading,) = (
         one
         for one in alerts.read_threshold_breaches(records.conn)

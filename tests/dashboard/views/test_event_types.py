@@ -147,8 +147,9 @@ def test_fields_are_validated_and_example_and_schema_are_stored_unchanged(api):
 
 
 def test_only_operators_see_undescribed_types_and_schema_mismatches(
-    api, app, viewer, fencepost, records
+    api, app, viewer, fencepost, records, monkeypatch
 ):
+    monkeypatch.setattr("fencepost.store.history.deliveries.QUICK_COUNT_CAP", 0)
     conn = records.conn
     describe(conn, "a.b")
     conn.execute("INSERT INTO webhook_published_types VALUES ('a.b', now()), ('inner', now())")
@@ -160,7 +161,9 @@ def test_only_operators_see_undescribed_types_and_schema_mismatches(
     assert inner["last_published_at"]
     assert "(not described)" in fencepost.run("event-type", "list").stdout
     assert str(event) in fencepost.run("event-type", "show", "a.b").stdout
-    assert str(event) in viewer.get("/event-types/a.b").text
+    page = viewer.get("/event-types/a.b").text
+    assert str(event) in page
+    assert "1 in all" in page
     for path in ("/event-types", "/event-types/inner"):
         assert 'data-testid="undescribed"' in viewer.get(path).text
 
