@@ -175,6 +175,7 @@ def init_app(app: Flask) -> None:
         delivery_list_endpoint=log_filter.delivery_list_endpoint,
         has_scope=scope.has_scope,
         read_scope=scope.read_scope,
+        read_ignored_scope=scope.read_ignored_scope,
         status_looks=statuses.read_status_styles,
         describe_replay=replay_report.describe_replay,
         replay_look=replay_report.replay_look,

@@ -10,18 +10,26 @@ from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui.window import NOTHING_PICKED, SINCE_LAST_SUCCESS_CHOICE
 from fencepost.events import TENANT_WILDCARD
 
+_PARAMS: Final = ("tenant", "sub", "from", "to")
 _PAGES: Final = frozenset(
     f"{name}.index"
     for name in ("overview", "incidents", "deliveries", "dlq", "replays", "subscriptions")
 )
+_IGNORED_PARAMS_BY_PAGE: Final = {
+    "tenants.index": _PARAMS,
+    "event_types.index": _PARAMS,
+    "workers.index": _PARAMS,
+    "sources.index": _PARAMS,
+    "audit.index": ("tenant", "sub"),
+}
+"""The sidebar's other pages, with the part of the scope that each only passes on."""
 _DETAIL_PAGES: Final = frozenset(
     {"deliveries.show", "events.show", "incidents.show", "subscriptions.show"}
 )
 """They show one thing, and pass the scope on."""
 _BLUEPRINTS: Final = frozenset(
-    {"overview", "incidents", "deliveries", "dlq", "events", "subscriptions"}
+    {"overview", "incidents", "deliveries", "dlq", "events", "subscriptions", "workers"}
 )
-_PARAMS: Final = ("tenant", "sub", "from", "to")
 _CURSORS: Final = ("after", "before")
 
 
@@ -43,9 +51,16 @@ def read_scope() -> dict[str, Any]:
     return dict(g.scope)
 
 
+def read_ignored_scope(endpoint: str | None) -> dict[str, Any]:
+    """Return the part of the scope that does not filter a page, and that the page passes on."""
+    names = _IGNORED_PARAMS_BY_PAGE.get(endpoint or "", ())
+    return {name: value for name, value in read_scope().items() if name in names}
+
+
 def _read_page_query() -> MultiDict[str, str]:
     """Return the query of the page's address, also when only a part of the page is asked for."""
-    if is_portal_request() or not (request.blueprint in _BLUEPRINTS or request.endpoint in _PAGES):
+    is_main_page = request.endpoint in _PAGES or request.endpoint in _IGNORED_PARAMS_BY_PAGE
+    if is_portal_request() or not (is_main_page or request.blueprint in _BLUEPRINTS):
         return MultiDict()
     if request.path.startswith("/_f/") and (page := request.headers.get("HX-Current-URL")):
         return MultiDict(parse_qsl(page.partition("#")[0].partition("?")[2]))
@@ -53,12 +68,14 @@ def _read_page_query() -> MultiDict[str, str]:
 
 
 def pass_scope_on(endpoint: str, values: dict[str, Any]) -> None:
-    """Add the scope to a link to a detail page, and ``picked`` to a link that chooses a period."""
+    """Add the scope to a link whose page passes it on, and ``picked`` if it chooses a period."""
     if endpoint in _DETAIL_PAGES and request:
         scope = read_scope()
         if "from" in values:
             scope.pop("to", None)
         values |= scope | values
+    elif endpoint in _IGNORED_PARAMS_BY_PAGE and request:
+        values |= read_ignored_scope(endpoint)
     elif endpoint == "deliveries.index" and request and _chooses_period(values):
         scope = read_scope()
         if "from" in scope or "to" in scope:

@@ -62,9 +62,7 @@ def index() -> Response:
     """Page through tenants by id, failing ones first, or search them, or rank their backlogs."""
     cursors = process_services().cursor_codec()
     limit = rows_per_page()
-    search_text = filters.parse_search_text(
-        "tenant", request.args.get("tenant", "").strip() or None
-    )
+    search_text = filters.parse_search_text("find", request.args.get("find", "").strip() or None)
     sort = read_enum_query_param("sort", ("failing", "name", "waiting"))
     waiting, waiting_cap = _count_due_deliveries()
     page: Page[Tenant]

@@ -11,6 +11,7 @@ from support.factories import pass_time
 from support.transitions import make_failing
 
 PAGES = ("/overview", "/incidents", "/deliveries", "/dlq", "/subscriptions")
+OTHER_PAGES = ("/tenants", "/event-types", "/workers", "/audit")
 
 
 def navigation(page):
@@ -26,13 +27,37 @@ def test_scope_stays_on_the_way_to_the_other_pages_until_it_is_cleared(viewer, r
     scope = f"tenant=acme&sub={sub}&from=-7d&to=-1h"
     page = viewer.get(f"{path}?{scope}&type=invoice.paid").text
     links = navigation(page)
-    assert {path: query for path, query in links.items() if query} == dict.fromkeys(
-        PAGES, parse_qs(scope)
-    )
+    assert links == dict.fromkeys(PAGES + OTHER_PAGES, parse_qs(scope))
     bar = page.split('class="filters"')[1].split("</form>")[0]
     assert re.findall(r"<span data-value>(acme|Last 7 days)", bar)[-1] == "Last 7 days"
     assert re.search(r'id="clear-scope"\s+href="([^"]+)"', bar)[1] == f"{path}?type=invoice.paid"
     assert not any(navigation(viewer.get(path).text).values())
+
+
+@pytest.mark.parametrize("path", [*OTHER_PAGES, "/sources"])
+def test_a_page_that_the_scope_does_not_filter_says_so_and_passes_it_on(viewer, records, path):
+    sub = records.subscription(tenant="acme").id
+    scope = f"tenant=acme&sub={sub}&from=-7d"
+    page = viewer.get(f"{path}?{scope}").text
+    assert navigation(page)["/deliveries"] == parse_qs(scope)
+    assert 'data-testid="ignored-scope"' in page
+    assert 'data-testid="ignored-scope"' not in viewer.get(path).text
+
+
+def test_the_tenants_own_controls_keep_the_scope_which_hides_no_tenant(viewer, records):
+    for tenant in ("acme", "globex"):
+        records.subscription(tenant=tenant)
+    page = viewer.get("/tenants?tenant=acme&from=-7d").text
+    assert page.count('data-testid="tenant"') == 2
+    assert 'href="/tenants?sort=waiting&amp;tenant=acme&amp;from=-7d"' in page
+    assert '<input type="hidden" name="tenant" value="acme">' in page
+
+
+def test_the_audit_log_shows_the_period_as_its_own_filter(viewer):
+    page = viewer.get("/audit?tenant=acme&from=-7d").text
+    assert "<span data-value>Last 7 days" in page
+    assert '<a href="/audit?tenant=acme">Clear all</a>' in page
+    assert 'data-testid="ignored-scope"' not in viewer.get("/audit?from=-7d").text
 
 
 def test_several_subscriptions_are_no_scope(viewer, records):
