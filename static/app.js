@@ -153,6 +153,7 @@
     byId("alerts").textContent = text;
     byId("modal-alerts").textContent = byId("modal").open ? text : ""; // it covers the other
   }
+  window.alarm = alarm;
 
   document.body.addEventListener("toast", ({ detail }) => toast(detail.text ?? detail.value));
 

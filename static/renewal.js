@@ -88,6 +88,8 @@
     return;
   }
 
+  window.renewSession = renew;
+
   /* A request without a session changes nothing, so it can be repeated. */
   document.addEventListener("htmx:before:response", (event) => {
     const { response, sourceElement: source, again } = event.detail.ctx;
@@ -104,28 +106,5 @@
       else if (source.matches("a, button")) source.click();
       else htmx.ajax("GET", source.getAttribute("hx-get"), { source });
     });
-  });
-
-  /* A form that leaves the page makes sure of the session first. The login page redirects if there is one. */
-  const checked = new WeakSet();
-  const checking = new WeakSet();
-  document.addEventListener("submit", async (event) => {
-    const form = event.target;
-    if (event.defaultPrevented || form.method !== "post" || checked.delete(form)) return;
-    event.preventDefault();
-    if (checking.has(form)) return;
-    checking.add(form);
-    const answer = await fetch(`${root.dataset.prefix}/login`, { redirect: "manual" }).catch(
-      () => null,
-    );
-    const isAway = !answer || answer.status >= 500; // the browser's error page would replace the form
-    if (isAway)
-      document.getElementById("alerts").textContent =
-        "The server cannot be reached, so nothing was saved. Try again.";
-    const maySend = !isAway && (!answer.ok || (await renew()));
-    checking.delete(form);
-    if (!maySend) return;
-    checked.add(form);
-    form.requestSubmit(event.submitter);
   });
 })();

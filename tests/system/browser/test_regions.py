@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from support.dashboard import Site
+from support.dashboard import Site, portal_link
 from support.records import PASSWORD
 from support.transitions import make_failing
 
@@ -123,3 +123,38 @@ def test_an_ended_session_leaves_what_was_typed_on_the_screen(
     page.evaluate("document.body.dispatchEvent(new CustomEvent('live:resync'))")
     expect(page.locator("#alerts")).to_contain_text("Your session has ended")
     expect(page.locator("#name")).to_have_value("renamed")
+
+
+def test_a_form_that_is_sent_after_its_session_keeps_what_was_entered(
+    site: Site, new_page: Callable[..., Page]
+) -> None:
+    page, records = new_page("admin"), site.records
+    page.allow("401")  # type: ignore[attr-defined]
+    page.allow("403")  # type: ignore[attr-defined]
+    page.add_init_script("sessionStorage['webhooks.paused'] = '1'")  # no refresh notices it first
+    sub = records.subscription("late").id
+    page.goto(f"/subscriptions/{sub}/edit")
+    page.locator("#name").fill("too late")
+    other = page.context.new_page()
+    other.goto(f"/login/{records.link()}")
+    with other.expect_navigation():
+        other.get_by_role("button", name="Log in").click()
+    page.locator("#name").press("Enter")
+    expect(page.locator("#alerts")).to_contain_text("Your session has ended")
+    expect(page.locator("#name")).to_have_value("too late")
+
+    page.goto(f"/subscriptions/{sub}")
+    page.get_by_role("link", name="Pause").click()
+    page.get_by_label("Reason").fill("moving house")
+    page.context.clear_cookies()
+    page.get_by_role("button", name="Pause", exact=True).click()
+    expect(page.locator("#modal-alerts")).to_contain_text("Your session has ended")
+    expect(page.get_by_label("Reason")).to_have_value("moving house")
+
+    page.goto(portal_link(records, "latecomer"))
+    page.get_by_role("button", name="Continue").click()
+    page.get_by_label("Endpoint URL").fill("https://late.example.test/in")
+    records.conn.execute("DELETE FROM webhook_tenant_sessions WHERE tenant = 'latecomer'")
+    page.get_by_role("button", name="Add endpoint").click()
+    expect(page.locator("#alerts")).to_contain_text("Your session has ended")
+    expect(page.get_by_label("Endpoint URL")).to_have_value("https://late.example.test/in")
