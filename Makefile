@@ -43,6 +43,9 @@ OTHER_BROWSERS := tests/system/other_browsers
 BARE := tests/system/bare
 APART := $(LANGUAGES) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD) $(WIRE) $(OTHER_BROWSERS) $(BARE)
 NOT_APART := $(addprefix --ignore=,$(APART) $(BROWSER))
+# The slow tests of ways to install and to measure. Most migrate a new database, and CI has no time for them.
+LONG := tests/system/guest tests/bench $(addprefix tests/cli/test_,bench.py bench_lifetime.py setup.py systemd.py) \
+    $(addprefix tests/manual/test_,installations.py packaging.py platforms.py production.py scale_out.py)
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
 ALSO_WITH_REQUESTS := tests/system/chaos/test_crashes.py tests/system/acceptance/test_split_brain.py tests/worker/test_worker.py
@@ -61,7 +64,7 @@ REPEATED := -m '(versions or not slow) and not release'
 BESIDE_SLOW := test-encrypted test-slow.requests test-newest-quick
 CI_STAGES := 'lint workflows fuzz pins' 'test test-slow.hosts' 'test-slow.main $(BESIDE_SLOW)' \
     test-slow.browser test-slow.alone test-wire
-RELEASE_STAGES := dist test-browsers test-deploy test-languages test-installs test-bare test-guest test-without-roles test-benchmarks test-growth test-pg15 test-lowest test-newest fuzz-long chaos mutants
+RELEASE_STAGES := dist test-long test-browsers test-deploy test-languages test-installs test-bare test-guest test-without-roles test-benchmarks test-growth test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
 # The Node that comes with Playwright needs libatomic on Linux.
 PLAYWRIGHT := chromium libatomic1
@@ -139,7 +142,7 @@ install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) $(V
 test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, PgBouncer, every page in Chromium; needs root and micromamba
 # Some slow tests wait for leases and timeouts, so more run at once than there are cores.
 test-slow.main: needs.slow setup $(NODE_PACKAGES) toolchains
-	$(PYTEST) -n 4 $(BY_FILE) --durations 25 -m 'not $(QUICK) and not release' $(NOT_APART)
+	$(PYTEST) -n 4 $(BY_FILE) --durations 25 -m 'not $(QUICK) and not release' $(NOT_APART) $(addprefix --ignore=,$(LONG))
 test-slow.browser: needs.slow setup
 	$(PYTEST) -n 2 $(BY_FILE) -m 'not $(QUICK)' $(BROWSER)
 test-slow.alone: needs.slow setup
@@ -148,6 +151,9 @@ test-slow.hosts: needs.slow setup
 	$(AS_ROOT) $(PYTEST) -p no:cacheprovider $(HOSTS)
 test-slow.requests: needs.slow setup
 	TEST_TRANSPORT=requests $(PYTEST) -n 4 $(ALSO_WITH_REQUESTS)
+
+test-long: needs.slow setup ## the slow tests of installing, of sharing a database and of the benchmarks
+	$(PYTEST) -n 4 $(BY_FILE) -m 'not $(QUICK) and not release' $(LONG)
 
 $(NODE_PACKAGES): examples/receivers/package.json scripts/node.sh | setup
 	@sh scripts/node.sh $(VENV)/node

@@ -29,6 +29,7 @@ jobs:
           - lint pins workflows fuzz
           - test
           - test-slow
+          - test-long
           - test-wire test-encrypted
           - test-browsers
           - test-languages

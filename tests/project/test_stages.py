@@ -86,6 +86,6 @@ def test_github_runs_the_commands_of_ci_and_those_for_which_two_cores_lack_the_t
     stages = of_ci.partition("stages.sh")[2].replace("'", "").split()
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
     targets = " ".join(jobs["debian"]["strategy"]["matrix"]["targets"]).split()
-    others = ("test-browsers", "test-deploy", "test-languages")
+    others = ("test-long", "test-browsers", "test-deploy", "test-languages")
     assert commands(*targets) == commands(*stages, *others)
     assert commands(*stages) > commands("lint", "test", "test-slow")
