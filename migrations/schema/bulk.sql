@@ -42,7 +42,7 @@ ALTER TABLE ONLY webhook_replays
 CREATE INDEX webhook_replays_due ON webhook_replays USING btree (id) WHERE (next_batch_at IS NOT NULL);
 CREATE INDEX webhook_replays_of_tenant ON webhook_replays USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_replays_running ON webhook_replays USING btree (id) WHERE (state = 'RUNNING'::text);
-CREATE TRIGGER webhook_replays_follow AFTER UPDATE OF state ON webhook_replays FOR EACH ROW WHEN (((new.state <> old.state) AND (new.state <> 'DONE'::text))) EXECUTE FUNCTION webhook_follow_replay();
+CREATE TRIGGER webhook_replays_follow AFTER UPDATE OF state ON webhook_replays FOR EACH ROW WHEN ((((new.state <> old.state) OR (new.paused_reason IS DISTINCT FROM old.paused_reason)) AND (new.state <> 'DONE'::text))) EXECUTE FUNCTION webhook_follow_replay();
 CREATE TRIGGER webhook_replays_tenant BEFORE INSERT ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_replays TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_replays TO fencepost_dashboard;
@@ -198,7 +198,7 @@ GRANT UPDATE (is_handed_over, attempt_count, fencing_token, former_state, former
     ON TABLE webhook_replay_queue TO fencepost_worker;
 
 
--- Puts back what the stopped parts of a replay have handed over, and no worker has attempted.
+-- Puts back what the stopped parts of a replay have handed over, and no worker has attempted. After a person's pause or cancel, it also ends the replay's retries.
 CREATE FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[] DEFAULT '{}'::uuid[]) RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -215,7 +215,8 @@ BEGIN
            AND (r.state <> 'RUNNING' OR p.paused_reason IS NOT NULL OR p.subscription_id = ANY (also_from))
     ),
     unsent AS MATERIALIZED (
-        SELECT q.*, d.delivery_row
+        SELECT d.delivery_row, q.queue_row, q.former_replay_id, q.moved_in, q.former_state, q.former_lane, q.former_due_at,
+               q.former_first_attempt_at, q.former_dead_at, q.former_dead_reason, q.former_discarded_at, q.former_updated_at
           FROM stopped p
          CROSS JOIN LATERAL (
                SELECT q.ctid AS queue_row, q.* FROM webhook_replay_queue q
@@ -227,10 +228,37 @@ BEGIN
                   AND d.attempt_count = q.attempt_count                 -- guard: not attempted
                   AND d.replay_id IS NOT DISTINCT FROM replay           -- guard: not taken over
                   FOR NO KEY UPDATE OF d SKIP LOCKED) d
-         LIMIT (SELECT NULL::int)
+    ),
+    -- A person's pause or cancel also ends the retries of what has failed again. They go on naming the replay.
+    retrying AS MATERIALIZED (
+        SELECT d.*
+          FROM webhook_replays r
+          JOIN webhook_replay_parts p ON p.replay_id = r.id AND p.requeued > p.delivered + p.failed + p.passed_on
+         CROSS JOIN LATERAL (
+               SELECT d.ctid AS delivery_row, d.first_attempt_at FROM webhook_deliveries d
+                WHERE d.subscription_id = p.subscription_id AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                  AND d.replay_id IS NOT DISTINCT FROM replay           -- guard: not taken over
+                  AND (d.id, d.attempt_count) NOT IN (                  -- guard: attempted
+                      SELECT q.delivery_id, q.attempt_count FROM webhook_replay_queue q
+                       WHERE q.replay_id = replay AND q.subscription_id = p.subscription_id AND q.is_handed_over)
+                  -- Its retries are the replay's, unless it had them before, or somebody has sent it again since.
+                  AND (SELECT a.detail @> jsonb_build_object('replay_id', replay) AND b.detail ->> 'reason' = 'replay'
+                         FROM webhook_delivery_attempts a
+                         JOIN webhook_delivery_attempts b ON b.delivery_id = a.delivery_id AND b.seq = a.seq + 1
+                        WHERE a.delivery_id = d.id AND a.state = 'REPLAYED'
+                        ORDER BY a.seq DESC LIMIT 1) IS NOT FALSE
+                  FOR NO KEY UPDATE OF d SKIP LOCKED) d
+         WHERE r.id = replay AND (r.state = 'CANCELLED' OR r.state = 'PAUSED' AND r.paused_reason IS NULL)
+    ),
+    taken AS MATERIALIZED (
+        SELECT * FROM unsent
+        UNION ALL
+        SELECT delivery_row, NULL, replay, pg_current_xact_id(), NULL, NULL, NULL, first_attempt_at, NULL, NULL, NULL, NULL
+          FROM retrying
+        LIMIT (SELECT NULL::int)
     ),
     -- With its former moved_in and updated_at, a delivery is unchanged for every draft that counted it.
-    -- One that a backfill made has no former state, and cannot be deleted, so it becomes a dead letter.
+    -- A retry has no former state, nor has a delivery that a backfill made, so they become dead letters.
     moved AS (
         UPDATE webhook_deliveries d
            SET current_state = coalesce(u.former_state, 'DLQ'), seq = d.seq + 2, lane = coalesce(u.former_lane, d.lane),
@@ -239,7 +267,7 @@ BEGIN
                dead_reason = CASE WHEN u.former_state IS NULL THEN 'replay_stopped' ELSE u.former_dead_reason END,
                discarded_at = u.former_discarded_at, replay_id = u.former_replay_id,
                moved_in = u.moved_in, updated_at = coalesce(u.former_updated_at, moment)
-          FROM unsent u
+          FROM taken u
          WHERE d.ctid = u.delivery_row
         RETURNING d.id, d.subscription_id, d.seq, d.fencing_token, d.current_state, d.dead_reason, d.next_attempt_at,
                   u.queue_row
@@ -257,9 +285,9 @@ BEGIN
     put_back AS (
         UPDATE webhook_replay_queue q SET is_handed_over = false WHERE q.ctid = ANY (ARRAY(SELECT queue_row FROM moved))
     )
-    -- webhook_note_replayed counts each as passed on, because it no longer names the replay.
+    -- webhook_note_replayed counts each unsent one as passed on, because it no longer names the replay.
     INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, withdrawn)
-    SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m;
+    SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m WHERE m.queue_row IS NOT NULL;
 END $$;
 REVOKE ALL ON FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[]) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[]) TO fencepost_worker;

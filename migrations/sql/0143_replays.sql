@@ -186,7 +186,8 @@ BEGIN
 END $$;
 
 CREATE TRIGGER webhook_replays_follow AFTER UPDATE OF state ON webhook_replays
-FOR EACH ROW WHEN (NEW.state <> OLD.state AND NEW.state <> 'DONE') EXECUTE FUNCTION webhook_follow_replay();
+FOR EACH ROW WHEN ((NEW.state <> OLD.state OR NEW.paused_reason IS DISTINCT FROM OLD.paused_reason) AND NEW.state <> 'DONE')
+EXECUTE FUNCTION webhook_follow_replay();
 
 -- A tenant reads its own parts of operators' replays here, so each state is that of the part.
 -- "own" leaves out a part that may count deliveries from before its subscription had a tenant.

@@ -105,6 +105,7 @@ class Owed:
     was_sent: bool = False
     was_replayed: bool = False
     was_backfilled: bool = False
+    is_still_missed: bool = False  # its backfill was stopped, so the next one sends it
     is_due: bool = True
     follows_by: datetime | None = None
     is_closed: bool | None = False
@@ -496,6 +497,7 @@ class Ledger:
 
     def stop_replayed(self, owed):
         self._move(owed, "dead")
+        owed.is_still_missed = owed.was_backfilled and not (owed.was_sent and owed.times_asked)
 
     def send_again(self, owed):
         if owed.state == "discarded":
@@ -530,7 +532,7 @@ class Ledger:
     def _move(self, owed, state):
         if state == "waiting" and (owed.died_at or owed.state == "arrived"):
             owed.earlier_ends += ((owed.state, owed.died_at or owed.changed_at),)
-        owed.state = state
+        owed.state, owed.is_still_missed = state, False
         owed.changed_at = self.now
         owed.died_at = (owed.died_at or self.now) if state in {"dead", "discarded"} else None
 

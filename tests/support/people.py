@@ -598,6 +598,7 @@ class People:
     def backfill(self, endpoint, rng):
         ledger = self.ledger
         passed = {owed.event for owed in ledger.at(endpoint, "passed_by")}
+        passed |= {owed.event for owed in ledger.at(endpoint, "dead") if owed.is_still_missed}
         events = [
             event
             for event in ledger.events.values()

@@ -325,6 +325,19 @@ def filter_within_scan_limit(
 # Replay and discard
 
 
+def resume_retries(
+    conn: Connection[Any],
+    stopped: Sequence[UUID],
+    *,
+    actor: str,
+    reason: str | None,
+    replay_id: UUID | None = None,
+) -> None:
+    """Send what the ``stopped`` replays were retrying. Stopping ``replay_id`` ends that again."""
+    params = {"stopped": list(stopped), "actor": actor, "reason": reason, "replay_id": replay_id}
+    conn.execute(_SQL.resume_retries, params)
+
+
 def replay_delivery(
     conn: Connection[Any], delivery_id: UUID, *, actor: str, reason: str | None = None
 ) -> Delivery:

@@ -317,10 +317,10 @@ WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliver
 SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
 
 -- name: resume_retries
--- Sends again the deliveries whose retries a replay's pause has ended.
+-- Sends again the deliveries whose retries were ended when these replays stopped.
 WITH picked AS MATERIALIZED (
     SELECT d.id, d.seq, row_number() OVER (ORDER BY d.id) AS place FROM webhook_deliveries d
-     WHERE d.replay_id = %(replay_id)s AND d.dead_reason = 'replay_stopped' AND d.discarded_at IS NULL
+     WHERE d.replay_id = ANY (%(stopped)s) AND d.dead_reason = 'replay_stopped' AND d.discarded_at IS NULL
 ),
 {replay_ctes(true)}
 SELECT count(*) FROM moved

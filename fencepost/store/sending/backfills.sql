@@ -49,14 +49,14 @@ SELECT true FROM webhook_outboxes o
  LIMIT 1
 
 -- name: was_withdrawn
--- A stopped backfill made this delivery and never sent it, so its event is still missing.
-d.dead_reason IS NOT DISTINCT FROM 'replay_stopped' AND d.attempt_count = 0 AND d.discarded_at IS NULL
+-- A stopped backfill made this delivery and never sent it or ended its retries, so its event is still missing.
+d.dead_reason IS NOT DISTINCT FROM 'replay_stopped' AND d.budget_start = 0 AND d.discarded_at IS NULL
 
 -- name: list_withdrawn_into_queue
 INSERT INTO webhook_replay_queue (replay_id, subscription_id, place, delivery_id, event_type, moved_in)
 SELECT %(replay_id)s, d.subscription_id, d.position, d.id, d.event_type, d.moved_in
   FROM webhook_deliveries d
- WHERE d.subscription_id = %(subscription_id)s AND coalesce(d.last_error, '') = '' AND {is_undiscarded_dead_letter}
+ WHERE d.subscription_id = %(subscription_id)s AND {is_undiscarded_dead_letter}
    AND {was_withdrawn} AND d.dead_at <= %(drafted_at)s
    AND EXISTS ({wanted_query} AND e.id = d.event_id)
  LIMIT %(remaining)s

@@ -20,19 +20,18 @@ from fencepost.deliveries.filters import DeliveryFilter, format_time_bound, pars
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.models import MAX_REPLAY_RATE_PER_SECOND, BulkAction, Replay
+from fencepost.models import MAX_REPLAY_RATE_PER_SECOND, BulkAction
 from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
     write_audit_entry,
 )
-from fencepost.store.history.deliveries import count_deliveries_up_to_cap
+from fencepost.store.history.deliveries import count_deliveries_up_to_cap, resume_retries
 from fencepost.store.lists import fetch_page, filter_to_sql, resolve_relative_times
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, read_database_time
 
 _SQL = load_named_statements("sending/bulk.sql")
-_DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
 
 DRAFT_LIFETIME: Final = timedelta(minutes=15)
 
@@ -46,7 +45,7 @@ PauseResumeOrCancel = Literal["pause", "resume", "cancel"]
 _STATE_CHANGE_BY_COMMAND: Final[
     Mapping[PauseResumeOrCancel, tuple[list[str], Mapping[str, object]]]
 ] = {
-    "pause": (["RUNNING"], {"state": "PAUSED"}),
+    "pause": (["RUNNING", "PAUSED"], {"state": "PAUSED", "paused_reason": None}),
     "resume": (
         ["PAUSED", "RUNNING"],
         {"state": "RUNNING", "paused_reason": None, "paused_parts": 0, "waits_for": None},
@@ -299,20 +298,19 @@ def pause_resume_or_cancel[ActionT: BulkAction](
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
     A stopped replay withdraws its unsent deliveries and its retries (``webhook_follow_replay``).
-    Resuming sends both, and also restarts the parts that have paused themselves.
+    One that has paused itself keeps its retries until a person pauses it too. Resuming sends both,
+    and also restarts the parts that have paused themselves.
 
     Raises:
         ConflictError: the action's state does not allow the change.
     """
     from_states, values = _STATE_CHANGE_BY_COMMAND[verb]
     action = lock_action(conn, kind, id_)
-    has_parts_to_resume = verb == "resume" and isinstance(action, Replay) and action.paused_parts
-    if action.state == values["state"] and not has_parts_to_resume:
+    if all(getattr(action, name) == values[name] for name in values.keys() - {"waits_for"}):
         return action
     if verb == "resume" and action.state in from_states:
         conn.execute(_SQL.resume_replay_parts, {"id": id_})
-        params = {"replay_id": id_, "actor": actor, "reason": action.reason}
-        conn.execute(_DELIVERY_HISTORY_SQL.resume_retries, params)
+        resume_retries(conn, [id_], actor=actor, reason=action.reason, replay_id=id_)
     updated_action = _update_action(
         conn, action, _SQL.pause_resume_or_cancel, values, from_states=from_states
     )

@@ -15,9 +15,10 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
+from fencepost.store.history.deliveries import resume_retries
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import load_named_statements
-from fencepost.store.rows import fetch_all, fetch_one
+from fencepost.store.rows import fetch_all, fetch_column, fetch_one
 from fencepost.store.sending import bulk
 from fencepost.store.sending.backfills import redraft_backfill
 from fencepost.store.sending.bulk import FAILED_SINCE_FILTER_KEY
@@ -172,10 +173,13 @@ def start_replay(
     confirm: int | None = None,
     is_unlimited: bool = False,
 ) -> Replay:
-    """Start a drafted replay, optionally with another order, another rate or no rate limit."""
+    """Start a drafted replay, optionally with another order, another rate or no rate limit.
+
+    One that sends the rest of cancelled replays also lets their retries go on.
+    """
     if newest_first and bulk.get_bulk_action(conn, Replay, id_).is_backfill:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
-    return bulk.start_action(
+    started = bulk.start_action(
         conn,
         Replay,
         id_,
@@ -186,6 +190,10 @@ def start_replay(
         rate_per_second=bulk.validate_replay_rate(rate),
         is_newest_first=newest_first,
     )
+    if is_redraft(started):
+        originals = fetch_column(conn, _SQL.list_cancelled_originals, {"id": id_})
+        resume_retries(conn, originals, actor=actor, reason=started.reason)
+    return started
 
 
 # Listing

@@ -54,6 +54,11 @@ parts AS (
 )
 SELECT {columns} FROM drafted
 
+-- name: list_cancelled_originals
+SELECT o.id FROM webhook_replays r
+  JOIN webhook_replays o ON o.created_at = r.created_at AND o.snapshot::text = r.snapshot::text
+ WHERE r.id = %(id)s AND o.state = 'CANCELLED'
+
 -- name: list_replay_parts
 SELECT p.subscription_id, s.name, s.tenant, p.eligible, p.requeued, p.next_batch_at IS NULL AS is_done,
        p.skipped, p.sending, p.delivered, p.failed, p.passed_on, p.paused_reason, p.waits_for

@@ -108,6 +108,18 @@ def dead(records, name, count, **options):
     return sub
 
 
+def start_backfill(records, run, count):
+    since = read_database_time(records.conn)
+    for _ in range(count):
+        records.value("SELECT webhook_publish('a.b', '{}')")
+    fan_out(records.conn)
+    sub = records.subscription().id
+    with records.conn.transaction():
+        run.id = backfills.draft_backfill(records.conn, sub, since, reason="r", actor=DANA).id
+    run.confirm()
+    return sub
+
+
 def stored(records):
     query = """
         SELECT id, current_state, next_attempt_at, dead_at, dead_reason, discarded_at,
@@ -296,6 +308,31 @@ def test_a_stopped_replay_ends_its_retries_and_a_resume_sends_them(records, run,
         assert not verify_database(records.conn).rows
 
 
+@pytest.mark.parametrize("kind", ["replay", "backfill"])
+def test_sending_the_rest_after_a_cancel_includes_what_was_being_retried(records, run, kind):
+    if kind == "replay":
+        sub = dead(records, "shop", 3)
+        run.start()
+    else:
+        sub = start_backfill(records, run, 3)
+    records.send(run.waiting(sub)[0], 503)
+    run.press("cancel")
+    run.wait(5)
+    run.go_on("cancel")
+    assert [row[1] for row in stored(records)] == ["RETRIED"] * 3
+
+
+def test_a_replay_that_paused_itself_retries_until_a_person_pauses_it(records, run):
+    sub = dead(records, "shop", 45)
+    with transitions.wide_windows():
+        run.start()
+    for id_ in run.waiting(sub)[:41]:
+        records.send(id_, 503)
+    assert (run.wait(0).state, run.wait(1).retrying) == ("PAUSED", 41)
+    run.press("pause")
+    assert {row[1] for row in stored(records)} == {"DLQ"}
+
+
 def test_cancel_leaves_the_retries_that_are_not_the_replays_own(records, run):
     sub = dead(records, "shop", 2)
     (retrying,) = records.deliveries(sub, 1)
@@ -405,13 +442,7 @@ def test_an_ordered_part_is_handed_over_in_publishing_order(records, run):
 
 @pytest.mark.parametrize("verb", ["pause", "cancel"])
 def test_a_backfill_makes_only_a_window_and_what_it_withdraws_is_sent_later(records, run, verb):
-    since = read_database_time(records.conn)
-    events = [records.value("SELECT webhook_publish('a.b', '{}')") for _ in range(10)]
-    fan_out(records.conn)
-    sub = records.subscription().id
-    with records.conn.transaction():
-        run.id = backfills.draft_backfill(records.conn, sub, since, reason="r", actor=DANA).id
-    run.confirm()
+    sub = start_backfill(records, run, 10)
     assert len(stored(records)) == FIRST_WINDOW
     run.press(verb)
     assert astuple(run.wait(5).progress) == (0, 0, 0, 10, 0)
@@ -420,5 +451,5 @@ def test_a_backfill_makes_only_a_window_and_what_it_withdraws_is_sent_later(reco
     while run.answer(sub):
         pass
     replay = run.wait(0)
-    assert (replay.state, replay.delivered) == ("DONE", len(events))
+    assert (replay.state, replay.delivered) == ("DONE", 10)
     assert not verify_database(records.conn).rows
