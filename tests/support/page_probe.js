@@ -168,7 +168,8 @@ window.probe = (() => {
 
   const UNREAD = "script, noscript, template, datalist, [hidden], dialog:not([open])";
   const ERRORS = "#alerts, #modal-alerts, .fault";
-  const MESSAGES = `${ERRORS}, #toast, [role=status]`;
+  // The pill tells of the stream, which an opened payload starts on a page that had none.
+  const MESSAGES = `${ERRORS}, #toast, #live-pill, [role=status]`;
   const ONE_TIME_FIELDS = "[name=csrf_token], [name=once]";
   const TARGETS = ["href", "action", "formaction", "hx-post"];
 
