@@ -84,7 +84,7 @@ def count_matching_deliveries(
     matches = count_in_time(current_request_connection(), scope, cap)
     is_cut = matches.count > MAX_ROWS_COUNTED or not matches.is_whole
     times = matches.times
-    if is_cut:
+    if is_cut or (matches.count and not times):  # a slow count leaves the times out
         times = _read_figure(scope)
     result = FilterMatchCount(matches.count, matches.is_whole, ids=matches.ids)
     if times and scope.counted in _NOUNS_BY_FIGURE:

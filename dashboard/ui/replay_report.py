@@ -79,7 +79,7 @@ class ReplayReport:
 
     @property
     def _is_stopped(self) -> bool:
-        return self.replay.state in ("CANCELLED", "FAILED")
+        return self.replay.state in ("PAUSED", "CANCELLED", "FAILED")
 
     @cached_property
     def rest(self) -> int | None:

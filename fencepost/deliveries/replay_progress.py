@@ -58,7 +58,9 @@ def _describe_outlook(replay: Replay, *, has_worker: bool) -> str:
         return "the rest is paused"
     if progress.not_started:
         return _format_count_that_was(progress.not_started, "not sent")
-    return _format_count_that_was(progress.skipped, "skipped") if progress.skipped else ""
+    if progress.skipped:
+        return _format_count_that_was(progress.skipped, "sent or changed outside this replay")
+    return ""
 
 
 def _describe_running(replay: Replay) -> str:

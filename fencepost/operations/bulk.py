@@ -170,7 +170,7 @@ def count_rest_of_replay(ctx: OperationContext, replay: Replay) -> int | None:
             ctx.transaction(timeout=_REPORT_TIMEOUT) as conn,
             conn.transaction(force_rollback=True),
         ):
-            return replays.redraft_replay(conn, replay.id, actor=ctx.caller.name).eligible
+            return replays.draft_rest(conn, replay, actor=ctx.caller.name).eligible
     except NotFoundError:  # a backfill's subscription was removed
         return 0
     except DatabaseUnavailableError:

@@ -88,22 +88,26 @@ def draft_replay(
 def redraft_replay(
     conn: Connection[Any], replay_id: UUID, *, actor: str, without_delivered: bool = False
 ) -> Replay:
-    """Draft what a stopped or unstarted replay has not requeued yet, with the same settings.
-
-    The new draft keeps the original's snapshot. That excludes every delivery that was requeued,
-    even if it failed again, and every delivery that began to match later. The exception is
-    ``without_delivered`` on a first draft that never started: it takes a new snapshot, so that a
-    retry that has failed in the meantime is still included.
-
-    Raises:
-        ConflictError: the replay is running, paused or done.
-    """
+    """Like ``draft_rest``, but raise ConflictError if the replay is running, paused or done."""
     original = bulk.get_bulk_action(conn, Replay, replay_id)
     if original.state not in ("DRAFT", "CANCELLED", "FAILED"):
         raise ConflictError(
             f"{bulk.action_kind_and_id(original)} is {original.state}; only a stopped replay can be"
             " continued."
         )
+    return draft_rest(conn, original, actor=actor, without_delivered=without_delivered)
+
+
+def draft_rest(
+    conn: Connection[Any], original: Replay, *, actor: str, without_delivered: bool = False
+) -> Replay:
+    """Draft what a replay has not requeued yet, with the same settings.
+
+    The new draft keeps the original's snapshot. That excludes every delivery that was requeued,
+    even if it failed again, and every delivery that began to match later. The exception is
+    ``without_delivered`` on a first draft that never started: it takes a new snapshot, so that a
+    retry that has failed in the meantime is still included.
+    """
     if original.is_backfill:
         return redraft_backfill(conn, original, actor=actor)
     scope = bulk.delivery_filter_of(original)

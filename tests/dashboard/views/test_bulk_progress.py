@@ -187,11 +187,30 @@ def test_a_resumed_replay_skips_at_once_what_was_sent_meanwhile(operator, post, 
     for id_ in rest:
         post(operator, f"/deliveries/{id_}/replay", reason="by hand")
         records.send(id_, 200)
+    assert "so resuming ends it" in operator.get(url).text
     post(operator, f"{url}/resume")
     take_turn()
     page = operator.get(url).text
-    assert "4 of 12 have arrived; 8 were skipped" in page
+    assert "4 of 12 have arrived; 8 were sent or changed outside this replay" in page
     assert re.search(r'data-label="Skipped">\s*8\s*<', section(page, "replay-subscriptions"))
+
+
+def test_an_ended_replay_offers_only_its_own_dead_letters_again(operator, post, draft, records):
+    sub = records.subscription().id
+    arrived, *rejected = records.dead(sub, 3)
+    url = draft(operator)
+    post(operator, f"{url}/start", confirm="3")
+    records.requeue()
+    records.send(arrived, 200)
+    for id_ in rejected:
+        records.send(id_, 404)
+    records.requeue()
+    records.dead(sub, 5)
+    offer = section(operator.get(url).text, "replay-failures")
+    scope = unescape(re.search(r'name="filter" value="([^"]+)"', offer)[1])
+    again = urlsplit(post(operator, "/replays", all="1", filter=scope).location).path
+    post(operator, f"{again}/start", confirm="2")
+    assert "0 of 2 have arrived" in operator.get(again).text
 
 
 def test_a_dead_letter_knows_of_an_older_deliverys_success_since(operator, post, records):

@@ -29,7 +29,7 @@ def make_replay(**changes):
         ({"seconds_left": 9, "state": "PAUSED"}, "; the rest is paused"),
         ({"seconds_left": 9, "state": "CANCELLED"}, "; 1,340 were not sent"),
         (ALL_TRIED | {"failed": 1}, ", and 1,347 failed again"),
-        (ALL_TRIED | {"passed_on": 1347}, "; 1,347 were skipped"),
+        (ALL_TRIED | {"passed_on": 1347}, "; 1,347 were sent or changed outside this replay"),
     ],
 )
 def test_the_sentence_says_what_is_true_of_the_rest(changes, ending):
