@@ -75,7 +75,7 @@ class EventTypePickerState:
 
     groups: Sequence[EventTypeGroup]
     chosen: Collection[str]
-    typed: Sequence[str]  # chosen event type patterns that have no checkbox
+    typed: Sequence[str]  # the patterns that were typed, or have no checkbox
     # Patterns that match no known event type. The user was warned, so the next save accepts them.
     warned: str
     is_short: bool
@@ -89,16 +89,17 @@ class EventTypePickerState:
 def build_picker_state(saved: str) -> EventTypePickerState:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
     groups = event_type_groups()
-    chosen = saved.split()
-    if request.method == "POST":
-        chosen = [*filter(None, request.form.getlist("picked")), *_read_typed_patterns()]
+    chosen = request.form.getlist("picked") if request.method == "POST" else saved.split()
+    typed = _read_typed_patterns()
+    if chosen == [""]:  # a stale form has its merged patterns in the text
+        chosen, typed = typed, []
     checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
     if notices := _notices_pattern():
         checkbox_values |= {"*", notices}
     return EventTypePickerState(
         groups,
         set(chosen),
-        typed=[each for each in chosen if each not in checkbox_values],
+        typed=[each for each in chosen if each not in checkbox_values] + typed,
         warned=g.get("warned", request.form.get("warned", "")),
         is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_TO_EXPAND_ALL,
         notices=notices,

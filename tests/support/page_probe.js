@@ -129,7 +129,7 @@ window.probe = (() => {
 
   /* ---- unsaved input ---- */
 
-  /* Back may bring a form with what was entered into it. A filter must follow the address. */
+  /* Back may bring a form with what was entered, or the tab that was opened. A filter must follow the address. */
   const isReturn = visit()?.type === "back_forward";
   const entered = () => JSON.parse(sessionStorage.getItem("entered") ?? "[]");
   const unsaved = new Set(isReturn ? entered() : []);
@@ -141,7 +141,7 @@ window.probe = (() => {
 
   function noteInput({ target }) {
     unsaved.add(keyOf(target));
-    if (target.form?.method === "post")
+    if (target.form?.method !== "get")
       sessionStorage.setItem("entered", JSON.stringify([...entered(), keyOf(target)]));
   }
   addEventListener("input", noteInput, true);

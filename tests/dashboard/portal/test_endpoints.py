@@ -84,6 +84,13 @@ def test_portal_form_neither_sets_nor_resets_operator_only_fields(customer, reco
     )
 
 
+def test_a_refused_form_keeps_a_typed_event_type_where_it_was_typed(customer, records):
+    describe(records.conn, "invoice.paid")
+    form = {"url": "no address", "picked": "*", "event_types": "invoice.paid"}
+    refused = read(customer.post(HOME, data=form), 422)
+    assert 'name="event_types" value="invoice.paid"' in refused
+
+
 def test_read_only_access_offers_and_changes_nothing(app, records, sub):
     reader = portal_client(app, records, read_only=True)
     assert "/new" not in read(reader.get(HOME))
