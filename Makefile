@@ -44,8 +44,9 @@ BARE := tests/system/bare
 APART := $(LANGUAGES) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD) $(WIRE) $(OTHER_BROWSERS) $(BARE)
 NOT_APART := $(addprefix --ignore=,$(APART) $(BROWSER))
 # The slow tests of ways to install and to measure. Most migrate a new database, and CI has no time for them.
-LONG := tests/system/guest tests/bench $(addprefix tests/cli/test_,bench.py bench_lifetime.py setup.py systemd.py) \
-    $(addprefix tests/manual/test_,installations.py packaging.py platforms.py production.py scale_out.py)
+LONG := tests/system/guest tests/system/chaos/test_soak.py tests/migrations/test_split.py tests/bench \
+    $(addprefix tests/cli/test_,bench.py bench_lifetime.py setup.py systemd.py) \
+    $(addprefix tests/manual/test_,installations.py packaging.py platforms.py production.py relay.py scale_out.py switching.py)
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
 ALSO_WITH_REQUESTS := tests/system/chaos/test_crashes.py tests/system/acceptance/test_split_brain.py tests/worker/test_worker.py
