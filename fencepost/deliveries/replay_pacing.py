@@ -171,6 +171,9 @@ class Part:
             return None
         if self.rate_used_until and self._waits_for_rate:
             return min(self.rate_used_until, self.now + RECHECK_INTERVAL)
+        if self.successes and self.measured_seconds < WINDOW_SECONDS:
+            # A young window is soon empty, and outcomes are written only in batches.
+            return self.now + timedelta(seconds=SHORTEST_TURN_GAP)
         return self.now + RECHECK_INTERVAL
 
     @property
