@@ -228,9 +228,9 @@ FAULTS: Final = [
     Fault(
         "a stopped replay leaves in the queue what it has handed over",
         "fencepost/store/sending/replay_turns.py",
-        "if replay.sending and (replay.paused_parts or not is_running):",
+        'if saved.paused_parts or saved.state not in {"RUNNING", "DONE"}:',
         "if False:",
-        (_REPLAYS,),
+        ("tests/deliveries/bulk/test_replay_pacing.py",),
     ),
     Fault(
         "a replay does not pause for an endpoint that still fails",

@@ -35,7 +35,7 @@ def test_pages_explain_withdrawn_deliveries(app, records, viewer):
     for id_ in ids:
         assert "Withdrawn, because" in viewer.get(f"/deliveries/{id_}").text
         text = portal.get(f"/portal/deliveries/{id_}").text
-        assert "stopped before it was sent" in text
+        assert "The replay was stopped" in text
         assert_nothing_internal(text)
     for path in ("/", "/deliveries", "/dlq", f"/subscriptions/{sub}"):
         assert viewer.get(path, follow_redirects=True).status_code == 200
