@@ -144,6 +144,8 @@ def _top_up(conn: Connection[Any], replay: Replay, parts: Sequence[Part], limit:
                 run_backfill_batch(conn, replay, part, room)
     else:
         replays.list_into_queue(conn, replay, _parts_to_list(parts, rooms), limit)
+        for part in _parts_to_list(parts, rooms):
+            part.has_more_now = True
     # In order, any delivery that a replay has not listed yet may be the first.
     ready = [
         (part, room)

@@ -230,7 +230,6 @@ def list_into_queue(
     for part in parts:
         count, is_last = found.get(part.subscription_id, (0, True))
         part.record_listing(count, is_last=is_last)
-        part.has_more_now |= not is_last
 
 
 def _listing_sql(replay: Replay, scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
