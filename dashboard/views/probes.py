@@ -24,12 +24,12 @@ from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
 from fencepost.health.routes import RouteName
 from fencepost.health.stoppage import Stoppage
-from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, MAX_READ_AGE_SECONDS, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.health import diagnoses, notices
-from fencepost.store.health.alerts import measure_recent_dead_letters
+from fencepost.store.health.alerts import count_recent_dead_letters
 from fencepost.store.health.status import DatabaseStatus
+from fencepost.store.history.deliveries import QUICK_COUNT_CAP
 from fencepost.store.history.retention import read_retention_lag
 from fencepost.store.installation import checks
 from fencepost.store.schema import check_schema_compatible
@@ -236,8 +236,8 @@ def _backlog_and_worker_gauges(status: DatabaseStatus) -> Iterator[Metric]:
     )
     yield _make_gauge(
         "recent_dead_letters",
-        f"Dead letters of the last hour that await a replay, up to {MAX_ROWS_COUNTED:,}.",
-        measure_recent_dead_letters(current_request_connection()).value,
+        f"Dead letters of the last hour that await a replay, up to {QUICK_COUNT_CAP:,}.",
+        count_recent_dead_letters(current_request_connection(), QUICK_COUNT_CAP)[0],
     )
     yield _make_gauge(
         "oldest_due_seconds", "How long the oldest due delivery has waited.",

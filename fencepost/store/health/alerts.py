@@ -91,15 +91,18 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     return readings
 
 
+def count_recent_dead_letters(conn: Connection[Any], limit: int) -> tuple[int, int]:
+    """Count what ``dlq.growing`` measures in at most ``limit`` rows. Also return the rows read."""
+    params = {"death_window": DLQ_GROWTH_WINDOW, "maximum": limit}
+    ((count, rows_read),) = conn.execute(_SQL.count_recent_dead_letters, params)
+    return count, rows_read
+
+
 def measure_recent_dead_letters(conn: Connection[Any]) -> ThresholdBreach:
-    """Return what ``dlq.growing`` measures, also below its threshold."""
-
-    def count_up_to(cap: int) -> tuple[int, int]:
-        params = {"death_window": DLQ_GROWTH_WINDOW, "maximum": cap + 1}
-        ((count, rows_read),) = conn.execute(_SQL.count_recent_dead_letters, params)
-        return count, rows_read
-
-    (count, rows_read), cap = count_many_in_time(conn, count_up_to, lambda counts: counts[1])
+    """Return the reading of ``dlq.growing``, also below its threshold."""
+    (count, rows_read), cap = count_many_in_time(
+        conn, lambda cap: count_recent_dead_letters(conn, cap + 1), lambda counts: counts[1]
+    )
     note = "or more" if rows_read > cap else None
     return ThresholdBreach(AlertKind.DLQ_GROWING, None, float(min(count, cap)), note)
 

@@ -221,7 +221,7 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
 def test_lists_sort_by_backlog_and_search_by_substring(viewer, records):
     for name, count in (("a-shop", 1), ("b-100%", 0), ("c-Shop-eu", 3)):
         records.deliveries(records.subscription(name, tenant=name.rstrip("%")).id, count)
-    for path, field, full in (("subscriptions", "q", "b-100%"), ("tenants", "tenant", "b-100")):
+    for path, field, full in (("subscriptions", "q", "b-100%"), ("tenants", "find", "b-100")):
         assert names(viewer.get(f"/{path}?sort=waiting").text) == ["c-Shop-eu", "a-shop", full]
         assert names(viewer.get(f"/{path}?{field}=SHO").text) == ["a-shop", "c-Shop-eu"]
         assert names(viewer.get(f"/{path}?{field}=_").text) == []
