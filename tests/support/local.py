@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from support.waiting import eventually
+from support.waiting import LIMIT, eventually
+
+FIRST_START_LIMIT = 2 * LIMIT
+"""A first start creates and migrates a database, which takes 45 seconds beside other tests."""
 
 
 class Command:
@@ -38,7 +41,7 @@ class Command:
             for line in lines:
                 self.output += line
 
-    def says(self, pattern: str, *, within: float = 60) -> re.Match[str]:
+    def says(self, pattern: str, *, within: float = FIRST_START_LIMIT) -> re.Match[str]:
         def has_ended_or_said() -> bool:
             return self.process.poll() is not None or re.search(pattern, self.output) is not None
 
@@ -51,7 +54,7 @@ class Command:
         return found
 
     def wait(self) -> int:
-        status = self.process.wait(60)
+        status = self.process.wait(FIRST_START_LIMIT)
         self._reader.join()
         return status
 
