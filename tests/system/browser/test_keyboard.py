@@ -58,6 +58,7 @@ def test_shortcuts_are_off_once_the_settings_say_so(page: Page) -> None:
     page.goto("/settings")
     page.get_by_label("Single-key shortcuts", exact=True).select_option("off")
     page.get_by_role("button", name="Save").click()
+    page.wait_for_url("**/settings?saved=1")
     expect(page.get_by_label("Single-key shortcuts", exact=True)).to_have_value("off")
     theme = page.evaluate("document.documentElement.dataset.theme ?? null")
     for path in ("/settings", "/deliveries", "/dlq"):
