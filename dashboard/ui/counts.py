@@ -84,11 +84,11 @@ def count_matching_deliveries(
     matches = count_in_time(current_request_connection(), scope, cap)
     is_cut = matches.count > MAX_ROWS_COUNTED or not matches.is_whole
     times = matches.times
-    if is_cut or (matches.count and not times):  # a slow count leaves the times out
+    nouns = _NOUNS_BY_FIGURE.get(str(scope.counted))
+    if is_cut or (nouns and matches.count and not times):  # a slow count leaves the times out
         times = _read_figure(scope)
     result = FilterMatchCount(matches.count, matches.is_whole, ids=matches.ids)
-    if times and scope.counted in _NOUNS_BY_FIGURE:
-        nouns = _NOUNS_BY_FIGURE[str(scope.counted)]
+    if times and nouns:
         return replace(result, figure=format_count_with_noun(max(times, matches.count), *nouns))
     if not is_cut:
         return result
