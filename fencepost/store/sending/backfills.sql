@@ -49,7 +49,8 @@ SELECT true FROM webhook_outboxes o
  LIMIT 1
 
 -- name: was_withdrawn
--- A stopped backfill made this delivery and never sent it or ended its retries, so its event is still missing.
+-- A backfill made this delivery and was stopped before it arrived, so its event is still missing.
+-- A replayed one has had attempts before its present budget.
 d.dead_reason IS NOT DISTINCT FROM 'replay_stopped' AND d.budget_start = 0 AND d.discarded_at IS NULL
 
 -- name: list_withdrawn_into_queue
