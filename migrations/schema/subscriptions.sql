@@ -75,6 +75,13 @@ CREATE TABLE webhook_subscriptions (
     stop_cause text,
     off_periods jsonb,
     import_ids text[],
+    version bigint DEFAULT 1 NOT NULL,
+    metadata jsonb DEFAULT '{}'::jsonb NOT NULL,
+    managed boolean DEFAULT false NOT NULL,
+    customer_max_in_flight integer,
+    customer_rate_limit_per_second double precision,
+    CONSTRAINT customer_limit_is_positive CHECK ((customer_max_in_flight > 0)),
+    CONSTRAINT customer_rate_is_positive CHECK ((customer_rate_limit_per_second > (0)::double precision)),
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
@@ -174,7 +181,12 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     off_at,
     stop_cause,
     off_periods,
-    import_ids
+    import_ids,
+    version,
+    '{}'::jsonb AS metadata,
+    managed,
+    customer_max_in_flight,
+    customer_rate_limit_per_second
    FROM webhook_subscriptions
   WHERE ((tenant = fencepost_tenant()) AND ((removed_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;

@@ -19,7 +19,9 @@ CREATE TABLE webhook_tenants (
     is_name_fixed boolean DEFAULT false NOT NULL,
     portal_contacts jsonb DEFAULT '{}'::jsonb NOT NULL,
     recreated_at timestamp with time zone,
+    max_endpoints integer,
     CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
+    CONSTRAINT max_endpoints_is_a_count CHECK ((max_endpoints >= 0)),
     CONSTRAINT rate_is_positive CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT tenant_form CHECK (fencepost_is_tenant(id))
 );
@@ -56,7 +58,8 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
     contacts,
     features,
     name,
-    '{}'::jsonb AS portal_contacts
+    '{}'::jsonb AS portal_contacts,
+    max_endpoints
    FROM webhook_tenants
   WHERE (id = fencepost_tenant());
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenants TO fencepost_tenant;

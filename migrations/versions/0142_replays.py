@@ -17,7 +17,7 @@ _LIST_STARTED: Final = "SELECT id FROM webhook_replays WHERE started_at IS NOT N
 
 
 def upgrade() -> None:
-    """Workers of 0.8.0 leave the new columns alone. 0143 adds what they count meanwhile."""
+    """Workers of 0.8.0 leave the new columns alone. 0144 adds what they count meanwhile."""
     conn = execute_sql()
     if not fetch_value(conn, _HAS_QUEUE):  # else this is a repeat, after an interruption
         execute_sql("0142_replays.sql")

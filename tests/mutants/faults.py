@@ -44,7 +44,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a shared commit accepts a revoked token",
-        "migrations/sql/0143_functions.sql",
+        "migrations/sql/0144_functions.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
         ("tests/dashboard/api/test_fast_path.py",),
@@ -52,7 +52,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0143_functions.sql",
+            "migrations/sql/0144_functions.sql",
             condition,
             "true",
             ("tests/worker/sending/fanout/test_direct_leases.py",),
@@ -66,7 +66,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
-        "migrations/sql/0143_functions.sql",
+        "migrations/sql/0144_functions.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
         ("tests/worker/sending/fanout/test_between_read_and_write.py",),
@@ -677,7 +677,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out leases a discarded event",
-        "migrations/sql/0143_functions.sql",
+        "migrations/sql/0144_functions.sql",
         "slots := 0;",
         "NULL;",
         ("tests/worker/outages/test_unsent_discards.py",),

@@ -6,22 +6,24 @@ and their views, for catalog changes.
 
 from fencepost.store.schema import execute_in_views, execute_sql, state_lists
 
-revision = "0143"
-down_revision = "0142"
+revision = "0144"
+down_revision = "0143"
 
 
 def upgrade() -> None:
     """Rows and functions come first, because changing them blocks no publisher."""
     execute_sql().execute("SELECT webhook_mask_new_trails()")
-    execute_sql("0143_retry_statuses.sql")
-    execute_sql("0143_functions.sql", "0143_fleet.sql", "0143_transactions.sql")
-    execute_in_views("0143_views.sql")
-    execute_sql("0143_shut_out.sql")
+    execute_sql("0144_retry_statuses.sql")
+    execute_sql("0144_functions.sql", "0144_fleet.sql", "0144_transactions.sql")
+    execute_in_views("0144_views.sql")
+    execute_sql("0144_shut_out.sql")
     execute_sql().execute(state_lists())
-    execute_sql("0143_replays.sql")
-    execute_sql("0143_secrets.sql")
+    execute_sql("0144_replays.sql")
+    execute_sql("0144_secrets.sql")
     execute_sql("0136_schedules.sql")  # for the subscriptions that were added since
     # These amend the tenants' views as they then stand, so they come last.
-    execute_sql("0143_customers.sql", "0141_guest_logins.sql", "0141_recreated.sql")
-    execute_in_views("0143_replay_views.sql")
-    execute_in_views("0143_customer_views.sql")
+    execute_sql("0144_customers.sql", "0141_guest_logins.sql", "0141_recreated.sql")
+    execute_in_views("0144_replay_views.sql")
+    execute_in_views("0144_customer_views.sql")
+    execute_sql("0144_plans.sql")
+    execute_in_views("0144_plan_views.sql")
