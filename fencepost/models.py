@@ -34,6 +34,7 @@ UNEXPLAINED_PAUSE_REASON: Final = "paused by an operator"
 
 MAX_TENANT_CONTACTS: Final = 10
 MAX_PORTAL_CONTACTS: Final = 20
+MAX_TENANT_ENDPOINTS: Final = 100_000
 MAX_TENANT_FEATURES: Final = 100
 
 MAX_REPLAY_RATE_PER_SECOND: Final = 1_000_000.0
@@ -240,6 +241,7 @@ class Tenant:
     name: str | None = None
     # The addresses of those who asked for its notices in the portal. Only operators see them.
     portal_contacts: Sequence[str] = field(default=(), hash=False)
+    max_endpoints: int | None = None  # None for the installation's setting
 
     @property
     def pause_explanation(self) -> str | None:

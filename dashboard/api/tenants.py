@@ -84,7 +84,7 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
 @requires_role("admin")
 @accepts_json_body(shapes.TenantChange)
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
-    """Change a tenant's name, contacts, features, or the limits that its subscriptions share.
+    """Change a tenant's name, contacts, features or limits.
 
     The tenant need not have an event or a subscription yet.
     """

@@ -110,7 +110,7 @@ TENANT_ACTION_BUTTONS: Final = (
     *(each for each in SUBSCRIPTION_ACTION_BUTTONS if each.name in {"pause", "resume"}),
     ActionButton(
         "update", "Set limits",
-        "They apply to all its endpoints together, in addition to each endpoint's own.",
+        "Requests are limited for all its endpoints together, besides each endpoint's own limits.",
         Role.ADMIN, "pen",
     ),
 )  # fmt: skip

@@ -35,7 +35,7 @@ from fencepost.models import (
 )
 from fencepost.relay.sources import SourceState
 from fencepost.store.lists import MAX_SUCCESS_STATUS
-from fencepost.text import format_duration
+from fencepost.text import format_count_with_noun, format_duration
 
 _MINUTE_SECONDS: Final = 60
 _HOUR_SECONDS: Final = 3600
@@ -214,8 +214,11 @@ def format_rate(per_minute: float) -> str:
 
 
 def format_tenant_limits(tenant: Tenant) -> str:
-    """Format a tenant's limits: ``5 per second, 20 in flight``."""
-    return format_sending_limits(tenant.rate_limit_per_second, tenant.max_in_flight) or "none"
+    """Format a tenant's limits: ``5 per second, 20 in flight, 3 endpoints``."""
+    limits = [format_sending_limits(tenant.rate_limit_per_second, tenant.max_in_flight)]
+    if tenant.max_endpoints is not None:
+        limits.append(format_count_with_noun(tenant.max_endpoints, "endpoint"))
+    return ", ".join(filter(None, limits)) or "none"
 
 
 def format_percent_change(percentage: float) -> str:

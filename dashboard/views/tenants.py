@@ -32,8 +32,8 @@ from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import read_enum_query_param, select_subscription_ids
 from fencepost.dashboard.ui.periods import read_period
 from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
-from fencepost.dashboard.ui.subscription_form import field_text_to_api_value
 from fencepost.dashboard.ui.subscription_table import read_subscription_table
+from fencepost.dashboard.ui.typed_numbers import parse_typed_number
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import Page
@@ -53,6 +53,7 @@ _MAX_SUBSCRIPTIONS_SHOWN: Final = 20
 _LIMIT_FIELD_LABELS: Final = {
     "rate_limit_per_second": "Requests per second",
     "max_in_flight": "Max. in flight",
+    "max_endpoints": "Max. endpoints",
 }
 
 
@@ -226,7 +227,7 @@ def pause_or_resume(tenant: str, name: str) -> BaseResponse:
 @blueprint.get("/tenants/<tenant:tenant>/confirm/update")
 @requires_role("admin")
 def edit(tenant: str) -> Response:
-    """Show the form for a tenant's rate and concurrency limits."""
+    """Show the form for a tenant's limits."""
     return _render_action_confirmation(tenant, "update")
 
 
@@ -235,8 +236,9 @@ def edit(tenant: str) -> Response:
 def save_limits(tenant: str) -> BaseResponse:
     """Set a tenant's limits. An empty field removes its limit."""
     limits = {
-        name: field_text_to_api_value(name, request.form.get(name, "").strip())
-        for name in _LIMIT_FIELD_LABELS
+        name: parse_typed_number(text.strip()) if text.strip() else None
+        for name, text in request.form.items()
+        if name in _LIMIT_FIELD_LABELS
     }
 
     def refuse_if_stale(locked: Tenant) -> None:
@@ -290,7 +292,7 @@ def _tenant_limits_as_form_values(tenant: Tenant) -> dict[str, str]:
     values = {}
     for name in _LIMIT_FIELD_LABELS:
         limit = getattr(tenant, name)
-        values[name] = f"{limit:.9g}" if limit else ""
+        values[name] = "" if limit is None else f"{limit:.9g}"
     return values
 
 
@@ -313,5 +315,6 @@ def _render_action_confirmation(
         was=original_value_hashes(saved),
         action=next(each for each in actions.TENANT_ACTION_BUTTONS if each.name == name),
         limits=_LIMIT_FIELD_LABELS if name == "update" else {},
+        default_max_endpoints=ctx.settings.tenant_max_endpoints,
         faults={fault.field: str(fault)} if fault else {},
     )

@@ -77,6 +77,12 @@ _TENANT_FIELD_OPTIONS = combine_options(
     _MAX_IN_FLIGHT_OPTION,
     _RATE_LIMIT_OPTION,
     click.option(
+        "--max-endpoints",
+        type=_parse_number_or_no_limit,
+        metavar="N|none",
+        help="How many endpoints its plan allows. With none, the installation's setting applies.",
+    ),
+    click.option(
         "--contact",
         "contacts",
         multiple=True,
@@ -197,7 +203,7 @@ def add(tenant: str, *, as_json: bool, **limits: object) -> None:
 @tenant_command.command("edit", examples=("fencepost tenant edit acme --max-in-flight none",))
 @combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
 def edit(tenant: str, *, as_json: bool, **limits: object) -> None:
-    """Change a tenant's name, contacts, features, or the limits that its subscriptions share.
+    """Change a tenant's name, contacts, features or limits.
 
     The tenant need not have an event or a subscription yet.
     """

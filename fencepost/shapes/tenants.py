@@ -15,12 +15,20 @@ from fencepost.access.identities import (
     MAX_PORTAL_LINK_TTL_SECONDS,
     SESSION_LIFETIME_SECONDS,
 )
-from fencepost.models import MAX_PORTAL_CONTACTS, MAX_TENANT_CONTACTS, MAX_TENANT_FEATURES
+from fencepost.models import (
+    MAX_PORTAL_CONTACTS,
+    MAX_TENANT_CONTACTS,
+    MAX_TENANT_ENDPOINTS,
+    MAX_TENANT_FEATURES,
+)
 from fencepost.shapes.common import LINE, Count, Moment, TenantId
 from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
 
 _LABEL: Final = f"ignored if blank, and cut to {MAX_PORTAL_DISPLAY_NAME_LENGTH} characters"
+_MAX_ENDPOINTS: Final = (
+    "how many endpoints its plan allows; null means `FENCEPOST_TENANT_MAX_ENDPOINTS`"
+)
 
 type Address = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
@@ -36,6 +44,9 @@ class TenantChange(Limits, total=False):
     name: Annotated[
         HostName | None,
         Meta(description="shown in place of its id; portal links then no longer change it"),
+    ]
+    max_endpoints: Annotated[
+        Annotated[int, Meta(ge=0, le=MAX_TENANT_ENDPOINTS)] | None, Meta(description=_MAX_ENDPOINTS)
     ]
     contacts: Annotated[
         Annotated[list[Address], Meta(max_length=MAX_TENANT_CONTACTS)] | None,
@@ -68,6 +79,7 @@ class Tenant(TypedDict):
     problems: HealthProblems
     max_in_flight: int | None
     rate_limit_per_second: float | None
+    max_endpoints: Annotated[int | None, Meta(description=_MAX_ENDPOINTS)]
     contacts: list[str]
     portal_contacts: Annotated[
         list[str], Meta(description="who asked for e-mail in the portal; only operators see them")

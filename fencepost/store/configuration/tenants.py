@@ -21,6 +21,7 @@ from fencepost.models import (
     MAX_PORTAL_CONTACTS,
     MAX_ROWS_COUNTED,
     MAX_TENANT_CONTACTS,
+    MAX_TENANT_ENDPOINTS,
     MAX_TENANT_FEATURES,
     UNEXPLAINED_PAUSE_REASON,
     Tenant,
@@ -57,10 +58,12 @@ def validate_tenant_settings(settings: Mapping[str, object]) -> dict[str, Any]:
         "remove_portal_contacts": (check_email_address, MAX_PORTAL_CONTACTS),
     }
     checked: dict[str, Any] = parse_tenant_limits(
-        {k: v for k, v in settings.items() if k not in {"name", *list_rules}}
+        {k: v for k, v in settings.items() if k not in {"name", "max_endpoints", *list_rules}}
     )
     if "name" in settings:
         checked["name"] = _check_tenant_name(settings["name"])
+    if "max_endpoints" in settings:
+        checked["max_endpoints"] = _check_max_endpoints(settings["max_endpoints"])
     for name in list_rules.keys() & settings.keys():
         check, maximum = list_rules[name]
         values = settings[name] or []
@@ -74,6 +77,14 @@ def _check_tenant_name(name: object) -> str | None:
     if name in (None, ""):
         return None
     return check_single_line_text(name, field="name", max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH)
+
+
+def _check_max_endpoints(count: object) -> int | None:
+    if count is None or (type(count) is int and 0 <= count <= MAX_TENANT_ENDPOINTS):
+        return count
+    raise InvalidInputError(
+        "max_endpoints", f"max_endpoints must be a whole number from 0 to {MAX_TENANT_ENDPOINTS}"
+    )
 
 
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:

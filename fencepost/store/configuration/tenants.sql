@@ -3,7 +3,8 @@
 -- name: tenant_columns
 id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at,
 coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features,
-t.name, ARRAY(SELECT DISTINCT c.value FROM jsonb_each_text(t.portal_contacts) c ORDER BY 1) AS portal_contacts
+t.name, ARRAY(SELECT DISTINCT c.value FROM jsonb_each_text(t.portal_contacts) c ORDER BY 1) AS portal_contacts,
+t.max_endpoints
 
 -- name: get_tenant
 SELECT {tenant_columns}
@@ -113,7 +114,7 @@ UPDATE webhook_tenants
 
 -- name: save_tenant_settings
 UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s,
-       contacts = %(contacts)s, features = %(features)s,
+       max_endpoints = %(max_endpoints)s, contacts = %(contacts)s, features = %(features)s,
        name = %(name)s, is_name_fixed = coalesce(%(is_name_fixed)s, is_name_fixed),
        portal_contacts = portal_contacts - ARRAY(SELECT c.key FROM jsonb_each_text(portal_contacts) c
                                                   WHERE c.value = ANY (%(remove_portal_contacts)s))
@@ -155,7 +156,7 @@ UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
 -- The pause and limits are cleared, because they would only delay ending the tenant's deliveries.
 UPDATE webhook_tenants
    SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,
-       told_reason = NULL, contacts = '{}', features = '{}'
+       max_endpoints = NULL, told_reason = NULL, contacts = '{}', features = '{}'
  WHERE id = %(id)s
 
 -- name: next_tenant_to_erase
