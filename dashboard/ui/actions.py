@@ -106,6 +106,12 @@ _ROTATE_HELP_IF_ONE_SIGNATURE: Final = (
     "until it stops, and the new one from then on. Let the receiver accept both meanwhile."
 )
 
+REMOVE_TENANT_BUTTON: Final = ActionButton(
+    "remove", "Remove",
+    "Its tokens and portal sessions end, and its endpoints, payloads, stored responses and daily "
+    "counts are erased for good. Its events are refused until it is created again.",
+    Role.ADMIN, "bin", "danger",
+)  # fmt: skip
 TENANT_ACTION_BUTTONS: Final = (
     *(each for each in SUBSCRIPTION_ACTION_BUTTONS if each.name in {"pause", "resume"}),
     ActionButton(
@@ -113,6 +119,7 @@ TENANT_ACTION_BUTTONS: Final = (
         "Requests are limited for all its endpoints together, besides each endpoint's own limits.",
         Role.ADMIN, "pen",
     ),
+    REMOVE_TENANT_BUTTON,
 )  # fmt: skip
 
 

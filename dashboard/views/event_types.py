@@ -20,11 +20,12 @@ from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_frag
 from fencepost.dashboard.ui.refusals import REFUSALS, faults_of
 from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
 from fencepost.errors import ConflictError, InvalidInputError
-from fencepost.store.configuration import event_types
+from fencepost.store.configuration import event_types, subscribers
 
 blueprint = Blueprint("event_types", __name__)
 
 _ROWS_PER_PAGE: Final = 100
+_SUBSCRIBERS_PER_PAGE: Final = 25
 _MAX_UPLOAD_READ_BYTES: Final = importing.MAX_IMPORT_FILE_BYTES + 4_000_000
 """Read a little more than an import accepts: a browser may show no error for an aborted upload."""
 
@@ -53,9 +54,11 @@ def index() -> Response:
     entries.sort(key=lambda each: each.described)
     pages = -(-len(entries) // _ROWS_PER_PAGE)
     page = max(1, min(request.args.get("page", 1, type=int), pages))
+    rows = entries[(page - 1) * _ROWS_PER_PAGE : page * _ROWS_PER_PAGE]
     return render_page_or_fragment(
         "event_types/list.html",
-        rows=entries[(page - 1) * _ROWS_PER_PAGE : page * _ROWS_PER_PAGE],
+        rows=rows,
+        subscribers=subscribers.count_subscribers(ctx.conn, (each.name for each in rows)),
         total=len(entries),
         page=page,
         pages=pages,
@@ -66,11 +69,21 @@ def index() -> Response:
 @blueprint.get("/event-types/<path:event_type>")
 @requires_role("viewer")
 def show(event_type: str) -> Response:
-    """Show one event type, with the latest events that did not match its schema."""
+    """Show one event type, with its subscribers and the events that did not match its schema."""
     entry = event_types.get_catalogue_entry(ctx.conn, event_type)
+    total = subscribers.count_subscribers(ctx.conn, [entry.name])[entry.name]
+    pages = -(-total // _SUBSCRIBERS_PER_PAGE)
+    page = max(1, min(request.args.get("page", 1, type=int), pages))
+    offset = (page - 1) * _SUBSCRIBERS_PER_PAGE
     return render_page_or_fragment(
         "event_types/show.html",
         entry=entry,
+        subscribers=subscribers.list_subscribers(
+            ctx.conn, entry.name, offset=offset, limit=_SUBSCRIBERS_PER_PAGE
+        ),
+        total=total,
+        page=page,
+        pages=pages,
         texts=_event_type_to_form_values(entry),
         problem=example_mismatch_warning(entry.example, entry.schema),
     )

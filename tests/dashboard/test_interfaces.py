@@ -134,7 +134,7 @@ CASES = [
     of_tenant("resume", before="tenant paused"),
     of_tenant("portal-link", command="tenant link {tenant}"),
     of_tenant("end-sessions"),
-    of_tenant("remove", flags="--yes", api=f"DELETE {TENANT}", page=""),
+    of_tenant("remove", flags="--yes", api=f"DELETE {TENANT}", form={"confirm": "{tenant}"}),
     of_tenant("pause", WHY, "--reason fixed", before="tenant removed", is_refused=True),
     of_tenant("update", {"max_in_flight": 3}, "--max-in-flight 3", api=f"PATCH {TENANT}",
               before="tenant removed", is_refused=True),

@@ -169,6 +169,7 @@ def page_paths(records: Records) -> PagePaths:
         "tenants.index": ["/tenants"],
         "tenants.show": [tenant],
         "tenants.confirm_pause_or_resume": [f"{tenant}/confirm/pause"],
+        "tenants.confirm_removal": [f"{tenant}/confirm/remove"],
         "tenants.edit": [f"{tenant}/confirm/update"],
         "tenants.portal_access_dialog": [f"{tenant}/confirm/portal"],
         "workers.index": ["/workers"],

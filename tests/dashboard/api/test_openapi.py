@@ -79,12 +79,12 @@ def test_every_dashboard_form_has_an_api_route(app: Flask) -> None:
     # These are methods of the API: PATCH and DELETE.
     by_method = {
         f"/api/v1/{things}/<>/{name}"
-        for things in ("subscriptions", "event-types")
+        for things in ("subscriptions", "event-types", "tenants")
         for name in ("update", "remove")
     }
     # Forms for POST /replays and /mail/tests, and a second place to reveal a delivery's payload.
     second = {"/api/v1/replays/new", "/api/v1/mail", "/api/v1/events/<>/payload/reveal"}
-    assert here - forms == by_method | second | {"/api/v1/tenants/<>/update"}
+    assert here - forms == by_method | second
 
 
 def test_document_is_public_and_matches_the_committed_copy(

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from fencepost.dashboard.ui import subscription_table
+from fencepost.store.configuration.tenants import create_tenant
 from support.dashboard import matches, tiles
 from support.transitions import make_failing, roll
 
@@ -166,3 +167,35 @@ def test_a_failing_tenant_comes_first_whatever_its_name(viewer, records, others)
         names = re.findall(r'data-main href="/tenants/(\w+)', viewer.get(f"/tenants{query}").text)
         assert names[0] == first
     assert len(names) == min(others + 1, 25)
+
+
+def read_removal_form(client):
+    page = client.get("/tenants/acme/confirm/remove").text
+    return page, {"added": re.search(r'name="added" value="([^"]*)', page)[1], "confirm": "acme"}
+
+
+@pytest.mark.usefixtures("customers")
+def test_only_an_admin_who_types_the_id_removes_a_tenant(admin, operator, post, records):
+    removed = "SELECT array_agg(id) FROM webhook_tenants WHERE removed_at IS NOT NULL"
+    assert "/tenants/acme/confirm/remove" in links(admin.get("/tenants/acme").text)
+    assert "/tenants/acme/confirm/remove" not in links(operator.get("/tenants/acme").text)
+    page, form = read_removal_form(admin)
+    assert "5 waiting deliveries and 2 dead letters" in part(page, "loss")
+    assert post(operator, "/tenants/acme/remove", **form).status_code == 403
+    assert post(admin, "/tenants/acme/remove", **form | {"confirm": "globex"}).status_code == 422
+    assert records.value(removed) is None
+    assert post(admin, "/tenants/acme/remove", **form).location == "/tenants/acme"
+    assert records.value(removed) == ["acme"]
+
+
+def test_a_removal_that_is_sent_again_spares_a_new_tenant_with_the_same_id(admin, post, records):
+    records.subscription(tenant="acme")
+    _, form = read_removal_form(admin)
+    assert [post(admin, "/tenants/acme/remove", **form).status_code for _ in "12"] == [303, 303]
+    audited = "SELECT count(*) FROM webhook_operator_actions WHERE action = 'tenant.remove'"
+    assert records.value(audited) == 1
+    assert 'data-testid="removed"' in admin.get("/tenants/acme/confirm/remove").text
+    with records.conn.transaction():
+        create_tenant(records.conn, "acme", {}, actor="test")
+    assert post(admin, "/tenants/acme/remove", **form).status_code == 422
+    assert records.value("SELECT removed_at FROM webhook_tenants") is None
