@@ -31,7 +31,7 @@ class EndpointSuccessChart:
     bars: Sequence[HalfHourAttemptsBar]
 
     @property
-    def success_rate(self) -> float | None:
+    def share_of_attempts(self) -> float | None:
         """The fraction of the endpoint's attempts that succeeded, or None if there were none."""
         ended = sum(bar.ended for bar in self.bars)
         return sum(bar.delivered for bar in self.bars) / ended if ended else None
