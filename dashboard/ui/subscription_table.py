@@ -52,7 +52,6 @@ class SubscriptionTableRow:
     certificate_expires_at: datetime | None
     is_failing: bool
     figures: DeliveryMetrics
-    per_minute: float  # successful deliveries per minute
     total: Percentiles | None  # percentiles of the end-to-end delivery time
     standing: backlog.SubscriptionBacklog
     failure: endpoints.SubscriptionLastFailure | None  # the subscription's most recent failure
@@ -206,7 +205,6 @@ def read_table_rows(
         SubscriptionRow.state,
         SubscriptionRow.tenant,
         SubscriptionRow.certificate_expires_at,
-        SubscriptionRow.created_at,
     ).where(equals_any_id(SubscriptionRow.id, ids))
     row_by_id = {row.id: row for row in db.session.execute(query)}
     load_tenant_names(row.tenant for row in row_by_id.values())
@@ -219,10 +217,9 @@ def read_table_rows(
     rows = [row_by_id[id_] for id_ in ids if id_ in row_by_id]
     return [
         SubscriptionTableRow(
-            *row[:6],
+            *row,
             is_failing=row.id in healths and healths[row.id].health is HealthStatus.FAILING,
             figures=figures[row.id],
-            per_minute=figures[row.id].delivered / period.length_in_minutes(row.created_at),
             total=figures[row.id].percentiles_of_segment(END_TO_END_DURATION_NAME),
             standing=backlogs[row.id],
             failure=failures.get(row.id),

@@ -122,7 +122,8 @@ def test_figures_lists_and_interfaces_are_of_the_period_that_they_name(
         ):
             page = viewer.get(f"{path}?{query}", headers=headers).text
             assert shown[0].replace("T", " ") in text_of(page, "period-note"), path
-            assert rate in page, path
+            assert re.search(rf"counted=delivered[^>]*>{delivered}</a>", page), path
+        assert rate in page
         assert picker(page) == shown
         figure, url = tiles(page)["delivered"]
         assert figure == str(delivered)
