@@ -17,7 +17,6 @@ from fencepost.dashboard.charts.lines_and_bars import (
     ComparisonSeries,
     LineChart,
     ValueFormatter,
-    YAxisScale,
     format_count,
 )
 from fencepost.dashboard.charts.retries import RetryCauses, read_retry_causes
@@ -302,16 +301,6 @@ class PeriodCharts:
     def retry_causes(self) -> RetryCauses:
         """Whose retries the period had, and after which failures."""
         return read_retry_causes(self._period.filter_of_figure("retried"), self.period_totals)
-
-    @cached_property
-    def percentile_axis_scale(self) -> YAxisScale:
-        """The log scale on which the duration percentiles of all states are drawn."""
-        value_groups = (
-            percentiles_ms(each).values()
-            for each in self.period_totals.percentiles_by_timeline_segment()
-        )
-        values = [value for each in value_groups for value in each if value is not None]
-        return lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS)
 
     @property
     def period_totals(self) -> DeliveryMetrics:

@@ -127,7 +127,7 @@ def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, rec
 
 @pytest.mark.parametrize(
     ("count", "cells"),
-    [(0, ["no data", "0"]), (19, ["10 ms", "10 ms", "10 ms", "10 ms", "19"])],
+    [(0, ["no data"]), (19, ["10 ms", "10 ms", "10 ms", "10 ms", "19"])],
 )
 def test_comparison_says_when_yesterday_has_no_data(viewer, records, sub, now, count, cells):
     records.deliveries(sub)

@@ -153,7 +153,8 @@ def test_delivered_tile_shows_a_rate_and_compares_with_the_previous_period(
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview?from=-1h").text
     assert ">6.1 a minute" in page, "the rate counts only the subscription's lifetime"
-    assert '"num">6.1 a minute<' in viewer.get("/subscriptions?from=-1h").text
+    table = viewer.get("/subscriptions?from=-1h").text
+    assert re.findall(r'"Delivered" class="num">\s*<a [^>]*>([^<]*)', table) == ["122"]
 
 
 def test_charts_and_their_tables_match_the_rollups(viewer: FlaskClient, records: Records) -> None:
@@ -203,7 +204,7 @@ def test_percentiles_are_shown_with_few_samples(viewer: FlaskClient, records: Re
     add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]
-    assert ("too few" in row, ">7</a>" in row, "whisker" in row) == (False, True, True)
+    assert ("too few" in row, ">7</a>" in row, '"p99"' in row) == (False, True, True)
     assert 'aria-current="true">In flight' in row
 
 

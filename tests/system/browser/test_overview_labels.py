@@ -31,16 +31,3 @@ def test_an_incidents_marker_stays_on_a_phones_screen(new_page):
     )
     assert boxes
     assert all(0 <= box["left"] < box["right"] <= 320 for box in boxes)
-
-
-@pytest.mark.usefixtures("places")
-def test_the_time_axis_drops_labels_when_long_rows_squeeze_it(page):
-    page.goto("/overview?from=-24h")
-    gaps = page.evaluate("""() => {
-      const axis = document.querySelector('.ranges .tick-labels');
-      axis.style.width = '120px';
-      const boxes = [...axis.querySelectorAll('text')].map((text) => text.getBoundingClientRect());
-      const shown = boxes.filter((box) => box.width);
-      return shown.slice(1).map((box, n) => box.left - shown[n].right);
-    }""")
-    assert min(gaps) > 0
