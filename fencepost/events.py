@@ -203,6 +203,8 @@ def with_ids_as_text(fields: Mapping[str, Any]) -> dict[str, Any]:
             converted[name] = [id_as_text(each) for each in fields[name]]
         else:
             converted[name] = id_as_text(fields[name])
+    if isinstance(fields.get("metadata"), Mapping):
+        converted["metadata"] = {key: id_as_text(id_) for key, id_ in fields["metadata"].items()}
     if isinstance(fields.get("filter"), Mapping):
         converted["filter"] = with_ids_as_text(fields["filter"])
     return converted

@@ -122,13 +122,19 @@ def is_secret_segment(segment: str) -> bool:
     return segment not in _COMMON_PATH_SEGMENTS
 
 
+def has_control_characters(text: str) -> bool:
+    """Return whether text has a character that breaks a line, misleads, or cannot be stored."""
+    # The categories are those of controls, surrogates, and separators of lines and paragraphs.
+    categories = set(map(unicodedata.category, text))
+    return bool(_BIDI_CONTROLS & set(text) or categories & {"Cc", "Cs", "Zl", "Zp"})
+
+
 def check_single_line_text(value: object, *, field: str, max_length: int) -> str:
     """Validate one line of user input, such as a name or reason, and collapse its whitespace."""
     if not isinstance(value, str):
         raise InvalidInputError(field, f"{field} must be text")
     line = " ".join(value.split())
-    # Unicode category Cc is control characters. Cs is surrogates, which PostgreSQL cannot store.
-    if _BIDI_CONTROLS & set(line) or {"Cc", "Cs"} & set(map(unicodedata.category, line)):
+    if has_control_characters(line):
         raise InvalidInputError(field, f"{field} must not contain control characters")
     if not line:
         raise InvalidInputError(field, f"{field} must not be empty")

@@ -45,6 +45,7 @@ _OPTIONS_BY_HEADING: Final = {
     "Options for the request": "deadline_seconds http_method user_agent header_templates"
     " certificate_authority success_statuses success_text failure_text",
     "Options for the signature": _SIGNATURE,
+    "Options for your application": "metadata managed",
 }
 
 
@@ -90,7 +91,7 @@ def _require_each_once(placed: list[str], names: Collection[str]) -> None:
 def _describe(option: OptionDefinition) -> str:
     default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
     sentences = [option.help, f"It takes {option.kind.valid_values_text}."]
-    if default not in (None, "") and option.name not in SCHEDULE_FIELDS:  # a table has those
+    if default not in (None, "", {}) and option.name not in SCHEDULE_FIELDS:  # a table has those
         default_text = default if isinstance(default, str) else str(default).lower()
         sentences.append(f"The default is `{default_text.removesuffix('.0')}`.")
     if option.has_setting:

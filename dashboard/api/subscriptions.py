@@ -42,10 +42,18 @@ def list_subscriptions() -> ListResponse[shapes.Subscription]:
     """List subscriptions, newest first."""
     tenant = request.args.get("tenant")
     scope = "subscriptions" if tenant is None else f"subscriptions of {tenant}"
+    metadata = ops.subscriptions.read_metadata_filter(ctx, request.args.getlist("metadata"))
+    if metadata:
+        scope += f" with {metadata!a}"
     window = decode_pagination_cursors(scope)
     with request_transaction() as conn:
         page = subscriptions.list_subscriptions(
-            conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
+            conn,
+            limit=window.limit,
+            after=window.after,
+            before=window.before,
+            tenant=tenant,
+            metadata=metadata,
         )
     urls = endpoint_urls_if_admin([row.id for row in page.rows])
     healths = ops.health.read_health_ignoring_db_errors(ctx, page.rows)

@@ -3,11 +3,16 @@
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.options import (
+    APPLICATION_FIELDS,
+    BACKOFF_FIELDS,
+    OPTIONS_BY_NAME,
+    SubscriptionOptions,
+)
 from fencepost.subscriptions.signing import SIGNATURE_OPTION_NAMES
 
 _SHOWN_TOGETHER: Final = frozenset({
-    "event_types",
+    "event_types", *APPLICATION_FIELDS,
     *SIGNATURE_OPTION_NAMES,
     "success_statuses", "success_text", "failure_text",
     "transform", "transform_content_type",

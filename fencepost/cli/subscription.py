@@ -177,7 +177,7 @@ def edit(
     """Change the given fields of a subscription, from its next request on.
 
     --event-type and the statuses replace their whole list. --header and the OAuth2 options keep
-    the other headers and OAuth2 values.
+    the other headers and OAuth2 values. --metadata keeps the other keys, and KEY= removes one.
     """
     fields = fields_from_options({**options, "tenant": set_tenant})
     cleared = {name.replace("-", "_").replace("oauth2_", "oauth2.") for name in clear}
@@ -353,11 +353,19 @@ def _print_existing_subscription(existing: Subscription, json_object: Mapping[st
 )
 @click.option("--removed", "with_removed", is_flag=True, help="Include removed subscriptions.")
 @tenant_option("Only this tenant's subscriptions.")
+@click.option(
+    "--metadata", metavar="KEY=VALUE", multiple=True, help="Only those that have this. Repeatable."
+)
 @json_option
-def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
+def list_(
+    *, tenant: str | None, metadata: tuple[str, ...], with_removed: bool, as_json: bool
+) -> None:
     """List subscriptions, newest first."""
     with open_session() as db:
-        subs = read_all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
+        wanted = ops.subscriptions.read_metadata_filter(db, metadata)
+        subs = read_all_subscriptions(
+            db.conn, tenant=tenant, with_removed=with_removed, metadata=wanted
+        )
         tenant_names = read_tenant_names(db.conn, (sub.tenant for sub in subs))
         healths = ops.health.read_health_ignoring_db_errors(db, subs)
     _warn_certificate_expiry(subs)
@@ -393,6 +401,7 @@ def _names_of_options_in_use(sub: Subscription) -> list[str]:
         "filter": sub.filter,
         "transform": sub.transform,
         "oauth2": sub.oauth2,
+        "managed": sub.managed,
         "certificate": sub.certificate_expires_at,
         sub.signature_scheme: sub.signature_scheme != "standard",
     }

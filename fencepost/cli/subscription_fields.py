@@ -29,6 +29,7 @@ from fencepost.subscriptions.options import (
     EventTypePatternsType,
     HeaderTemplatesType,
     HttpStatusSetType,
+    MetadataType,
     NumberType,
     OptionDefinition,
     SubscriptionOptions,
@@ -158,6 +159,12 @@ def _make_field_option[CallableT: Callable[..., Any]](
             settings = {"metavar": "GLOB", "multiple": True}
         case HeaderTemplatesType():
             settings = {"metavar": "'NAME: VALUE'", "multiple": True}
+        case MetadataType():
+            settings = {
+                "metavar": "KEY=VALUE",
+                "multiple": True,
+                "callback": _parse_name_value_pairs,
+            }
         case CelExpressionType():
             settings = {"metavar": "CEL|@FILE", "callback": expand_at_file_value}
         case CaCertificatesType():

@@ -15,7 +15,7 @@ from fencepost import shapes
 from fencepost.client.connection import API_PATH_PREFIX, ApiConnection
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.events import IdLike as OwnId
-from fencepost.events import check_event_type, check_tenant_id, require_str_argument
+from fencepost.events import check_event_type, check_tenant_id, id_as_text, require_str_argument
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
@@ -393,9 +393,14 @@ class Subscriptions(_ApiResourceBase):
             **terms,
         )
 
-    def list(self, *, tenant: OwnId | None = None) -> Iterator[shapes.Subscription]:
-        """List subscriptions, newest first."""
-        return self._api.list(shapes.Subscription, "subscriptions", tenant=tenant)
+    def list(
+        self, *, tenant: OwnId | None = None, metadata: Mapping[str, OwnId] | None = None
+    ) -> Iterator[shapes.Subscription]:
+        """List subscriptions, newest first. With ``metadata``, only those that have all of it."""
+        pairs = [f"{key}={id_as_text(value)}" for key, value in (metadata or {}).items()]
+        return self._api.list(
+            shapes.Subscription, "subscriptions", tenant=tenant, metadata=pairs or None
+        )
 
     def get(self, subscription_id: ResourceId) -> shapes.Subscription:
         """Return a subscription."""

@@ -80,6 +80,7 @@ def resume_subscription(
     Raises MoreThanShownError.
     """
     if (discard or shown) and (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
+        subscriptions.refuse_managed_to_tenant(ctx.conn, sub)  # before anything is discarded
         until = _check_paused(ctx, shown, partial(count_paused_by_subscription, ctx, sub))
         if discard:
             replay_changes.withdraw_from(ctx.conn, [id_])

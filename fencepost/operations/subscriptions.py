@@ -2,7 +2,7 @@
 
 import itertools
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
@@ -17,7 +17,8 @@ from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointEgressRules
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
+from fencepost.subscriptions.metadata import parse_metadata_filter
+from fencepost.subscriptions.options import APPLICATION_FIELDS, OPTIONS_BY_NAME, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     WRITABLE_FIELDS,
     SubscriptionChange,
@@ -69,9 +70,9 @@ def create_subscription(
     ``if_exists`` applies when the tenant already has a subscription with this name and URL.
     Customers can never add a duplicate.
     """
-    _check_customer_fields(
-        ctx, {name: value for name, value in fields.items() if value is not None}
-    )
+    given = {name: value for name, value in fields.items() if value is not None}
+    _check_customer_fields(ctx, given)
+    _check_application_fields(ctx, given)
     _check_signature_scheme_allowed(ctx, fields)
     tenant = ctx.caller.tenant_to_act_for(fields.get("tenant"))
     spec = parse_subscription_spec(
@@ -100,6 +101,7 @@ def edit_subscription(
 ) -> Subscription:
     """Validate and save changed fields. ``merge`` can fill them in from the stored subscription."""
     _check_customer_fields(ctx, fields)
+    _check_application_fields(ctx, fields)
     ctx.release_connections()  # checking an expression can take seconds
     checked_fields = check_expressions(fields)
     with ctx.audited_transaction("subscription.update", id_) as (conn, _):
@@ -187,6 +189,21 @@ def _check_customer_fields(ctx: OperationContext, fields: Mapping[str, Any]) -> 
     if isinstance(secret, str) and len(secret) < MIN_CUSTOMER_SECRET_LENGTH:
         why = f"secret must have at least {MIN_CUSTOMER_SECRET_LENGTH} characters"
         raise InvalidInputError("secret", why)
+
+
+def _check_application_fields(ctx: OperationContext, fields: Mapping[str, Any]) -> None:
+    """Refuse them to a caller bound to a tenant, except as it reads them, which changes nothing."""
+    for name in APPLICATION_FIELDS:
+        default = OPTIONS_BY_NAME[name].default
+        if ctx.caller.tenant is not None and fields.get(name, default) != default:
+            raise ForbiddenError(f"A token that is bound to a tenant cannot set {name!r}.")
+
+
+def read_metadata_filter(ctx: OperationContext, pairs: Sequence[str]) -> dict[str, str]:
+    """Validate a list's filter by metadata, which a caller bound to a tenant may not use."""
+    if pairs and ctx.caller.tenant is not None:
+        raise ForbiddenError("A token that is bound to a tenant cannot filter by 'metadata'.")
+    return parse_metadata_filter(pairs)
 
 
 def customer_signature_schemes(

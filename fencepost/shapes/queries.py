@@ -197,6 +197,10 @@ class SubscriptionQuery(Window, total=False):
     """Parameters for listing subscriptions."""
 
     tenant: TenantOrAll
+    metadata: Annotated[
+        str | list[str],
+        Meta(description="only those whose metadata has this `KEY=VALUE`; several must all match"),
+    ]
 
 
 class PublishQuery(TypedDict, total=False):

@@ -3,6 +3,7 @@
 An option's bounds, pattern and choices come from its declaration in ``subscriptions.options``.
 """
 
+from collections.abc import Mapping
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from msgspec import Meta
@@ -12,7 +13,15 @@ from fencepost.shapes.bulk import Reason
 from fencepost.shapes.common import LINE, MAX_LIMIT, EventType, Id, Moment, TenantOrAll
 from fencepost.shapes.deliveries import TransformedBody
 from fencepost.shapes.queries import Glob
-from fencepost.subscriptions import credentials, headers, options, signing, spec, templates
+from fencepost.subscriptions import (
+    credentials,
+    headers,
+    metadata,
+    options,
+    signing,
+    spec,
+    templates,
+)
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 
 
@@ -57,6 +66,8 @@ type CustomHeaders = Annotated[
     dict[HeaderName, Annotated[str, Meta(pattern=headers.HEADER_VALUE_PATTERN)]],
     Meta(max_length=headers.MAX_CUSTOM_HEADERS),
 ]
+type MetadataKey = Annotated[str, Meta(pattern=metadata.METADATA_KEY_PATTERN)]
+type MetadataValue = Annotated[str, Meta(max_length=metadata.MAX_METADATA_VALUE_LENGTH)]
 _UNLESS_PRESET = Meta(description="ignored under `standard-webhooks`, which has its own delays")
 type Seconds = Annotated[float, _rules("backoff_base_seconds")]
 type FailureStatus = Annotated[int, Meta(**options.FAILURE_STATUS.constraints)]
@@ -211,6 +222,14 @@ class Terms(Limits, Expressions, total=False):
     ]
     http_method: HttpMethod | None
     off_when_gone: bool | None
+    metadata: Annotated[
+        Mapping[MetadataKey, MetadataValue | None] | None,
+        Meta(
+            description=f"your own ids, up to {metadata.MAX_METADATA_KEYS};"
+            " other keys stay, and a null value removes its key"
+        ),
+    ]
+    managed: bool | None
 
 
 class SubscriptionChange(Terms, total=False):
@@ -345,6 +364,11 @@ class Subscription(TypedDict):
     header_templates: list[str]
     http_method: HttpMethod
     off_when_gone: bool
+    metadata: Annotated[
+        dict[str, str],
+        Meta(description="your own ids; empty for a token bound to a tenant"),
+    ]
+    managed: bool
     state: Annotated[str, Meta(extra_json_schema={"enum": ["active", "paused", "off"]})]
     waiting: NotRequired[Backlogged]
     health: HealthWord

@@ -9,12 +9,12 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass, fields, replace
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeGuard, get_type_hints
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_event_type_globs
-from fencepost.subscriptions import signing, templates
+from fencepost.subscriptions import metadata, signing, templates
 from fencepost.subscriptions.conventions import RETRY_PRESET_NAMES
 from fencepost.subscriptions.headers import HEADER_VALUE_PATTERN, is_valid_value
 from fencepost.text import check_single_line_text
@@ -33,6 +33,8 @@ HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
 SCHEDULE_FIELDS: Final = ("retry_preset", *BACKOFF_FIELDS)
 """The options that ``schedules.resolve`` decides together."""
+APPLICATION_FIELDS: Final = ("metadata", "managed")
+"""The options that no caller bound to a tenant may set, and that ``apply`` keeps if omitted."""
 THREE_DAYS: Final = "three-days"
 
 
@@ -41,7 +43,7 @@ class OptionType(ABC):
 
     Attributes:
         written_as: the syntax in a file, form or CLI flag: text, texts, lines, number, numbers,
-            flag, expression or document.
+            flag, expression, document or map.
     """
 
     written_as: ClassVar[str] = "text"
@@ -251,6 +253,20 @@ class HeaderTemplatesType(OptionType):
     def check(self, name: str, value: object) -> object:
         del name
         return templates.check_templates(value)
+
+
+class MetadataType(OptionType):
+    """Texts by key. ``spec`` merges a change into the stored ones."""
+
+    written_as = "map"
+    valid_values_text = (
+        f"up to {metadata.MAX_METADATA_KEYS} keys,"
+        f" each with a text of up to {metadata.MAX_METADATA_VALUE_LENGTH} characters"
+    )
+
+    def check(self, name: str, value: object) -> object:
+        del name
+        return metadata.merge_metadata({}, value)
 
 
 class CelExpressionType(OptionType):
@@ -493,20 +509,28 @@ class SubscriptionOptions(SendingOptions):
         BooleanType(), "Let a 410 turn it off, instead of pausing it.",
         FormFieldLayout("success", "A 410 turns it off"), has_setting=True,
     )] = False
+    metadata: Annotated[Mapping[str, str], OptionDefinition(
+        MetadataType(), "Your application's own ids, which customers never see.",
+    )] = field(default_factory=dict, hash=False)
+    managed: Annotated[bool, OptionDefinition(
+        BooleanType(),
+        "Your application manages it: the customer cannot change it, and a 410 removes it.",
+    )] = False
 # fmt: on
 
 
 def _collect_declared_options() -> dict[str, OptionDefinition]:
     hints = get_type_hints(SubscriptionOptions, include_extras=True)
+    blank = SubscriptionOptions(name="")
     declared = {
-        field.name: replace(
+        each.name: replace(
             option,
-            name=field.name,
-            default=field.default,
-            flag=option.flag or f"--{field.name.replace('_', '-')}",
+            name=each.name,
+            default=getattr(blank, each.name),
+            flag=option.flag or f"--{each.name.replace('_', '-')}",
         )
-        for field in fields(SubscriptionOptions)
-        for option in getattr(hints[field.name], "__metadata__", ())
+        for each in fields(SubscriptionOptions)
+        for option in getattr(hints[each.name], "__metadata__", ())
     }
     return {"event_types": declared["event_types"], **declared}
 

@@ -27,6 +27,7 @@ from fencepost.subscriptions.credentials import (
 )
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import check_custom_headers, is_valid_name
+from fencepost.subscriptions.metadata import merge_metadata
 from fencepost.subscriptions.options import (
     MAX_SUBSCRIPTION_NAME_LENGTH,
     MIN_ATTEMPT_DEADLINE_SECONDS,
@@ -132,7 +133,7 @@ def parse_subscription_change(
 
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
     A URL with another origin keeps no credentials: each must be given again or cleared.
-    ``headers`` replaces all headers.
+    ``headers`` replaces all headers, but ``metadata`` changes only the keys that it names.
     """
     values = _check_field_names(fields, WRITABLE_FIELDS)
     values = defaults.fill(values, conventions, current.options)
@@ -146,6 +147,8 @@ def parse_subscription_change(
     elif has_new_tenant:
         check_url(current.endpoint_origin, tenant_rules)
     values = {**values, **_parse_signature_and_templates(values, current, conventions)}
+    if values.get("metadata") is not None:
+        values["metadata"] = merge_metadata(current.metadata, values["metadata"])
     terms = _parse_options(values, replace(current.options, name=name), rules)
     headers = None
     masked_headers = dict.fromkeys(current.header_names, CREDENTIAL_MASK)

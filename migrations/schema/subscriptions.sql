@@ -95,6 +95,7 @@ CREATE TABLE webhook_subscriptions (
 );
 ALTER TABLE ONLY webhook_subscriptions
     ADD CONSTRAINT webhook_subscriptions_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_subscriptions_by_metadata ON webhook_subscriptions USING gin (metadata jsonb_path_ops);
 CREATE INDEX webhook_subscriptions_by_name ON webhook_subscriptions USING btree (name, id) WHERE (removed_at IS NULL);
 CREATE INDEX webhook_subscriptions_by_prefix ON webhook_subscriptions USING btree (lower(name) COLLATE "C") WHERE (removed_at IS NULL);
 CREATE INDEX webhook_subscriptions_certified ON webhook_subscriptions USING btree (certificate_expires_at) WHERE ((certificate_expires_at IS NOT NULL) AND (removed_at IS NULL));

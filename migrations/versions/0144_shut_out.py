@@ -27,3 +27,4 @@ def upgrade() -> None:
     execute_in_views("0144_customer_views.sql")
     execute_sql("0144_plans.sql")
     execute_in_views("0144_plan_views.sql")
+    execute_sql("0144_managed.sql")

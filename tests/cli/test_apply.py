@@ -63,6 +63,8 @@ subscriptions:
     http_method: PUT
     header_templates: ['X-Id: {{event.id}}']
     off_when_gone: true
+    metadata: {{zap: 007}}
+    managed: true
     success_statuses: [200, 409]
     success_text: 1e3
     failure_text: "null"
@@ -264,7 +266,8 @@ def test_omitted_fields_return_to_their_defaults_but_pause_and_secret_stay(apply
     apply(listing("name: billing, tenant: '007'", "name: fresh, tenant: '007'"))
     sub = fencepost.json("subscription", "show", *which)
     fresh = fencepost.json("subscription", "show", "fresh")
-    assert {name for name in WRITABLE_FIELDS if sub[name] != fresh[name]} == {"name"}
+    kept = {"name", "metadata", "managed"}
+    assert {name for name in WRITABLE_FIELDS if sub[name] != fresh[name]} == kept
     assert sub["state"] == "paused"
     assert fencepost.run("subscription", "reveal-secret", *which).stdout.strip() == SECRET
     apply(listing(f"name: fresh, tenant: '007', secret: {SECRET}"))

@@ -45,6 +45,7 @@ def flags(tmp_path, monkeypatch):
         "--client-certificate", tmp_path / "cert.pem", "--client-key-file", tmp_path / "key.pem",
         "--certificate-authority", f"@{tmp_path}/cert.pem", "--off-when-gone",
         "--http-method", "PUT", "--header-template", "X-Type: {event.type}",
+        "--metadata", "zap=7", "--managed",
     ]  # fmt: skip
 
 

@@ -21,12 +21,14 @@ SCHEMA_FILE = Path(__file__).parents[2] / "migrations/schema/subscriptions.sql"
 PYTHON_TYPES = {"string": str, "integer": int, "number": float, "boolean": bool, "array": list}
 HEADER_NAMES = {"signature_header", "signature_timestamp_header"}
 """Their stricter rules are those of ``headers``, and are checked with the whole signature."""
+MAPS = {"metadata"}
+"""Its rules are on its keys and values."""
 
 
 def option_schemas(shape):
     """Yield each option of a shape, with the JSON Schema of its values other than null."""
     fields = msgspec.json.schema(shape)["$defs"][shape.__name__]["properties"]
-    for name in fields.keys() & OPTIONS_BY_NAME.keys() - HEADER_NAMES:
+    for name in fields.keys() & OPTIONS_BY_NAME.keys() - HEADER_NAMES - MAPS:
         (schema,) = (each for each in fields[name]["anyOf"] if each["type"] != "null")
         yield OPTIONS_BY_NAME[name], schema
 

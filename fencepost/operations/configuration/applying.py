@@ -41,7 +41,12 @@ from fencepost.store.relay import sources
 from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.subscriptions import defaults, schedules
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, SubscriptionOptions
+from fencepost.subscriptions.options import (
+    APPLICATION_FIELDS,
+    OPTIONS_BY_NAME,
+    SCHEDULE_FIELDS,
+    SubscriptionOptions,
+)
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
@@ -401,7 +406,7 @@ class Plan:
             if entry not in olds
         }
         olds |= by_name
-        unlisted = [sub for namesakes in stored.values() for sub in namesakes]
+        unlisted = [sub for namesakes in stored.values() for sub in namesakes if not sub.managed]
         pruned = self._choose_pruned(unlisted, tenant) if prune else {}
         refuse_exchanged_urls(self._ctx, self._file, by_name, pruned.values())
         for section, globs in (("subscriptions", ["*"]), ("alerts", [ALERT_EVENT_TYPE_GLOB])):
@@ -554,6 +559,7 @@ class Plan:
         stored_certificate = _pop_unchanged_certificate(fields, secrets)
         conventions = self._ctx.settings.conventions
         if old:
+            fields = {name: getattr(old, name) for name in APPLICATION_FIELDS} | fields
             fields, conventions = defaults.keep_stored(fields, conventions, old)
         spec = parse_subscription_spec(fields, self._endpoint_rules, conventions)
         if old and not old.signature_header and spec.terms.signature_format == old.signature_format:
@@ -809,7 +815,7 @@ def _format_field_diffs(
 def _format_plan_value(value: object) -> str:
     if isinstance(value, _SecretWithMask):
         return value.shown
-    if value in (None, "", (), []):
+    if value in (None, "", (), [], {}):
         return "(none)"
     if isinstance(value, tuple | list):
         return ", ".join(map(str, value))

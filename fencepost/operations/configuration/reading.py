@@ -278,7 +278,7 @@ class ConfigFile:
             isinstance(value, ScalarWithLine) and strip_line_numbers(value) is None
         ):
             return strip_line_numbers(value)
-        if kind == "headers" or not isinstance(kind, str):
+        if kind in ("headers", "map") or not isinstance(kind, str):
             return self._parse_mapping_field(key, value, kind)
         if kind in {"texts", "numbers"}:
             items = value if isinstance(value, list) else [value]
@@ -300,7 +300,8 @@ class ConfigFile:
         if not isinstance(value, dict):
             names = "names and values" if isinstance(kind, str) else ", ".join(kind)
             raise self._report_invalid_value(key.line, f"{key} must be a mapping of {names}")
-        kinds = dict.fromkeys(value, "secret") if isinstance(kind, str) else kind
+        value_kind = "text" if kind == "map" else "secret"
+        kinds = dict.fromkeys(value, value_kind) if isinstance(kind, str) else kind
         fields = self._parse_fields(value, kinds)
         if len(fields) < len(value):
             raise _AlreadyReportedError

@@ -1,7 +1,9 @@
 -- Reads of a subscription's sealed columns and signing secrets.
 
 -- name: read_sealed_urls
-SELECT id, endpoint_sealed FROM webhook_subscriptions WHERE id = ANY (%(ids)s)
+-- The URL of a managed subscription is a secret of the integration, and so not the tenant's to see.
+SELECT id, endpoint_sealed FROM webhook_subscriptions
+ WHERE id = ANY (%(ids)s) AND (NOT managed OR fencepost_tenant() IS NULL)
 
 -- name: read_sealed_columns
 SELECT endpoint_sealed, headers_sealed, oauth2_sealed, certificate_sealed FROM webhook_subscriptions WHERE id = %(id)s

@@ -1,5 +1,6 @@
 """Reads everything that a configuration file can describe, and locks out a concurrent ``apply``."""
 
+from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
@@ -27,14 +28,23 @@ def take_config_apply_lock(conn: Connection[Any]) -> None:
 
 
 def read_all_subscriptions(
-    conn: Connection[Any], *, tenant: str | None = None, with_removed: bool = False
+    conn: Connection[Any],
+    *,
+    tenant: str | None = None,
+    with_removed: bool = False,
+    metadata: Mapping[str, str] | None = None,
 ) -> list[Subscription]:
     """Return all subscriptions, or all of one tenant's, newest first."""
     subs: list[Subscription] = []
     after = None
     while True:
         page = list_subscriptions(
-            conn, limit=200, after=after, tenant=tenant, with_removed=with_removed
+            conn,
+            limit=200,
+            after=after,
+            tenant=tenant,
+            with_removed=with_removed,
+            metadata=metadata,
         )
         subs += page.rows
         if (after := page.next) is None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, LiteralString, cast
+from typing import Any, Final, LiteralString, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -22,6 +22,7 @@ from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
+    ForbiddenError,
     InvalidInputError,
     KeyUnavailableError,
     NotFoundError,
@@ -61,11 +62,13 @@ from fencepost.subscriptions.states import (
 )
 from fencepost.text import MAX_AUDIT_REASON_LENGTH, check_single_line_text, format_timestamp
 
+MANAGED_MESSAGE: Final = (
+    "This endpoint is managed for you by an integration. Change or disconnect it there."
+)
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
 _SQL = load_named_statements(
     "configuration/subscriptions.sql",
     option_columns=", ".join(f'"{name}"' for name in _OPTION_FIELD_NAMES),
-    option_placeholders=", ".join(f"%({name})s" for name in _OPTION_FIELD_NAMES),
 )
 _MAX_NAME_MATCHES_SHOWN = 5
 _CONSTRAINTS_RAISED_AS_CONFLICT = frozenset(
@@ -95,7 +98,8 @@ def add_subscription(
         ),
         "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
     }
-    added = _require_subscription(conn, _SQL.add_subscription, params)
+    statement = _with_written_options(_SQL.add_subscription, has_metadata=bool(spec.terms.metadata))
+    added = _require_subscription(conn, statement, params)
     _audit_change(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
     return added, signing.derive_verification_key(secret, scheme)
 
@@ -218,26 +222,49 @@ def list_subscriptions(
     before: KeysetPosition | None = None,
     with_removed: bool = False,
     tenant: str | None = None,
+    metadata: Mapping[str, str] | None = None,
 ) -> Page[Subscription]:
     """List subscriptions, newest first. ``tenant="*"`` lists only those for every tenant."""
     tenant_condition = _SQL.no_condition if tenant is None else _SQL.tenant_condition
+    metadata_condition = _SQL.metadata_condition if metadata else _SQL.no_condition
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
-        {"with_removed": with_removed, "tenant": parse_subscription_tenant(tenant)},
+        {
+            "with_removed": with_removed,
+            "tenant": parse_subscription_tenant(tenant),
+            "metadata": Jsonb(metadata),
+        },
         row_factory=kwargs_row(_subscription_from_row),
         position=lambda row: KeysetPosition(row.id),
         limit=limit,
         after=after,
         before=before,
-        parts={"of_tenant": sql.SQL(tenant_condition)},
+        parts={
+            "of_tenant": sql.SQL(tenant_condition),
+            "of_metadata": sql.SQL(metadata_condition),
+        },
     )
 
 
-def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
-    """Lock and return a subscription. Do this before ``parse_subscription_change``."""
+def lock_subscription(
+    conn: Connection[Any], subscription_id: UUID, *, is_test: bool = False
+) -> Subscription:
+    """Lock and return a subscription. Do this before ``parse_subscription_change``.
+
+    Every change begins here, so this is what keeps a tenant from changing a managed subscription.
+    """
     require_transaction(conn)
-    return _require_subscription(conn, _SQL.lock_subscription, {"id": subscription_id})
+    sub = _require_subscription(conn, _SQL.lock_subscription, {"id": subscription_id})
+    if not is_test:
+        refuse_managed_to_tenant(conn, sub)
+    return sub
+
+
+def refuse_managed_to_tenant(conn: Connection[Any], sub: Subscription) -> None:
+    """Raise ForbiddenError if the subscription is managed, and the caller is bound to a tenant."""
+    if sub.managed and fetch_value(conn, _SQL.is_confined_to_tenant):
+        raise ForbiddenError(MANAGED_MESSAGE)
 
 
 def update_subscription(
@@ -287,7 +314,9 @@ def update_subscription(
         **secrets.seal_oauth2(endpoint_keyring, subscription_id, oauth2),
         **secrets.seal_client_certificate(endpoint_keyring, subscription_id, certificate),
     }
-    updated = _require_subscription(conn, _SQL.update_subscription, params)
+    has_new_metadata = change.terms.metadata != previous.metadata
+    statement = _with_written_options(_SQL.update_subscription, has_metadata=has_new_metadata)
+    updated = _require_subscription(conn, statement, params)
     _audit_change(
         conn, "update", updated, actor, **_changed_fields_for_audit(previous, updated, change)
     )
@@ -312,6 +341,8 @@ def _changed_fields_for_audit(
     after = asdict(updated)
     changed = {name: after[name] for name in after if after[name] != before[name]}
     changed.pop("former_signatures", None)
+    if "metadata" in changed:
+        changed["metadata"] = "changed"  # the log outlives a tenant, whose removal erases this
     if change.headers is not None:
         changed["headers"] = "replaced"
     if changed.get("certificate_expires_at"):
@@ -427,15 +458,25 @@ def with_automatic_stop(statement: LiteralString, cause: ChangeCause) -> Literal
     return composed.as_string()
 
 
+def _with_written_options(statement: LiteralString, *, has_metadata: bool) -> str:
+    """Fill in the options to write. A tenant's view masks ``metadata``, and so cannot write it."""
+    names = [name for name in _OPTION_FIELD_NAMES if has_metadata or name != "metadata"]
+    columns = sql.SQL(", ").join(map(sql.Identifier, names))
+    values = sql.SQL(", ").join(map(sql.Placeholder, names))
+    return sql.SQL(statement).format(written_columns=columns, written_values=values).as_string()
+
+
 def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
     values = {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(terms).items()}
-    return values | {"event_type_patterns": [glob_to_sql_like(glob) for glob in terms.event_types]}
+    patterns = [glob_to_sql_like(glob) for glob in terms.event_types]
+    return values | {"event_type_patterns": patterns, "metadata": Jsonb(terms.metadata)}
 
 
 def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
     if columns["oauth2"]:
         columns["oauth2"] = secrets.oauth2_with_masks(columns["oauth2"])
     columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
+    columns["metadata"] = dict(sorted(columns["metadata"].items()))
     return Subscription(**columns)
 
 

@@ -1,6 +1,7 @@
 -- Subscriptions.
 -- Callers lock the row before changing it, so changes are serialized.
--- option_columns stands for the columns of options.SubscriptionOptions, and option_placeholders for their parameters.
+-- option_columns stands for the columns of options.SubscriptionOptions.
+-- written_columns stands for those that a statement writes, and written_values for their parameters.
 
 -- name: subscription_columns
 id, {option_columns}, endpoint_origin, endpoint_masked, header_names, state,
@@ -17,11 +18,11 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 added AS (
     INSERT INTO webhook_subscriptions
-           (id, {option_columns}, event_type_patterns, endpoint_sealed, endpoint_origin,
+           (id, {written_columns}, event_type_patterns, endpoint_sealed, endpoint_origin,
             endpoint_masked, headers_sealed, header_names,
             oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed,
             created_at, updated_at)
-    SELECT %(id)s, {option_placeholders}, %(event_type_patterns)s, %(endpoint_sealed)s,
+    SELECT %(id)s, {written_values}, %(event_type_patterns)s, %(endpoint_sealed)s,
            %(endpoint_origin)s, %(endpoint_masked)s,
            %(headers_sealed)s, %(header_names)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
            %(certificate_expires_at)s, %(certificate_sealed)s, t.now, t.now
@@ -78,12 +79,15 @@ SELECT id FROM webhook_subscriptions
 -- name: list_subscriptions
 SELECT {subscription_columns}
   FROM webhook_subscriptions
- WHERE (removed_at IS NULL OR %(with_removed)s) AND {of_tenant} AND {keyset}
+ WHERE (removed_at IS NULL OR %(with_removed)s) AND {of_tenant} AND {of_metadata} AND {keyset}
  ORDER BY {order}
  LIMIT %(limit)s
 
 -- name: tenant_condition
 tenant = %(tenant)s
+
+-- name: metadata_condition
+metadata @> %(metadata)s
 
 -- name: has_no_tenant
 tenant IS NULL
@@ -91,10 +95,13 @@ tenant IS NULL
 -- name: lock_subscription
 SELECT {subscription_columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS NULL FOR NO KEY UPDATE
 
+-- name: is_confined_to_tenant
+SELECT fencepost_tenant() IS NOT NULL
+
 -- name: update_subscription
 -- A NULL parameter for the URL or the header names leaves the sealed URL or headers unchanged.
 UPDATE webhook_subscriptions
-   SET ({option_columns}) = ({option_placeholders}), event_type_patterns = %(event_type_patterns)s,
+   SET ({written_columns}) = ({written_values}), event_type_patterns = %(event_type_patterns)s,
        endpoint_sealed = coalesce(%(endpoint_sealed)s, endpoint_sealed),
        endpoint_origin = coalesce(%(endpoint_origin)s, endpoint_origin),
        endpoint_masked = coalesce(%(endpoint_masked)s, endpoint_masked),

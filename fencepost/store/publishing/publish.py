@@ -136,7 +136,7 @@ def publish_test_event(
 
     ``event_type`` must be in the catalogue. Its example, stored or generated, is the payload.
     """
-    subscription = lock_subscription(conn, subscription_id)
+    subscription = lock_subscription(conn, subscription_id, is_test=True)
     customer_test_type = conventions.white_label_event_type(TEST_EVENT_TYPE)
     is_default_type = event_type == TEST_EVENT_TYPE or (
         event_type == customer_test_type and not get_event_types_by_name(conn, [customer_test_type])
