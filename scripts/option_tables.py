@@ -41,7 +41,8 @@ _OPTIONS_BY_HEADING: Final = {
     "Options for the events": "event_types filter transform transform_content_type",
     "Options for retries": "retry_preset retry_statuses no_retry_statuses max_attempts"
     " backoff_base_seconds backoff_cap_seconds off_when_gone",
-    "Options for pace and order": "rate_limit_per_second max_in_flight ordered",
+    "Options for pace and order": "rate_limit_per_second max_in_flight ordered"
+    " customer_rate_limit_per_second customer_max_in_flight",
     "Options for the request": "deadline_seconds http_method user_agent header_templates"
     " certificate_authority success_statuses success_text failure_text",
     "Options for the signature": _SIGNATURE,

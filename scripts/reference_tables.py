@@ -153,7 +153,7 @@ def dead_reasons() -> str:
 _ALERTS: Final = {
     AlertKind.DLQ_GROWING: "{least:g} dead letters from the last hour remain",
     AlertKind.RETRIES_HIGH: "{least:.0%} of all attempts are retries, and there were at least {among} attempts",
-    AlertKind.QUEUE_OLD: "A delivery is {time} overdue, and no pause, hold, replay or"
+    AlertKind.QUEUE_OLD: "A delivery is {time} overdue, and no pause, hold, replay, customer's own limit or"
     " [outage on your side](health.md#our-own-outages) explains that",
     AlertKind.SUBSCRIPTION_FAILING: "A subscription [keeps failing](health.md#incidents)",
     AlertKind.SUBSCRIPTION_PAUSED: "An endpoint answered 410, failed for five days or was paused by hand",
@@ -277,7 +277,9 @@ def limits() -> str:
             "Life of a portal link": _time(identities.MAX_PORTAL_LINK_TTL_SECONDS),
         },
         "Customer": {
-            "Endpoints": setting("tenant_max_endpoints"),
+            "Endpoints, unless [its plan](portal.md#plans) says otherwise": setting(
+                "tenant_max_endpoints"
+            ),
             "Replays and backfills an hour": setting("tenant_replays_per_hour"),
             "Test events a minute": subscriptions.MAX_TEST_EVENTS_PER_MINUTE,
             "API tokens": MAX_TOKENS_PER_TENANT,

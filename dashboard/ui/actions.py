@@ -158,7 +158,7 @@ def adapt_to_hold(buttons: list[ActionButton]) -> list[ActionButton]:
 
 
 def buttons_for_subscription(
-    subscription: Subscription, role: Role, *, has_old_secrets: bool
+    subscription: Subscription, role: Role, *, has_old_secrets: bool, stays_off: bool = False
 ) -> list[ActionButton]:
     """Return the actions that ``role`` may take on a subscription."""
     if subscription.removed_at is not None:
@@ -166,6 +166,8 @@ def buttons_for_subscription(
     hidden = {"pause"} if subscription.state == "paused" else {"resume"}
     if subscription.off_at:
         hidden.add("turn-off")
+    if stays_off:
+        hidden.add("resume")
     if not has_old_secrets:
         hidden.add("revoke-secret")
     if subscription.signature_scheme == "ed25519":

@@ -8,6 +8,8 @@ from typing import Any, Final, NamedTuple, cast
 from flask import g, url_for
 from werkzeug.datastructures import MultiDict
 
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
@@ -289,6 +291,8 @@ def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
     state = (
         "It gets no events while it is off." if is_off else "Nothing is sent while it is paused."
     )
+    if why := ops.plans.read_allowance(ctx).why_not_turn_on(report.subscription):
+        return NextStepAdvice(f"{state} {why}", "warn")
     if not report.has_caused_stop:
         return NextStepAdvice(
             f"{state} This incident did not cause that.", "warn", resume=f"{verb}…"

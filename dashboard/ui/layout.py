@@ -67,6 +67,7 @@ from fencepost.settings.values import IMAGE_MIME_TYPES
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
 from fencepost.store.relay.sources import list_sources
+from fencepost.subscriptions.limits import list_sending_limits
 from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import (
@@ -181,6 +182,7 @@ def init_app(app: Flask) -> None:
         replay_look=replay_report.replay_look,
         backlog_parts=statuses.list_backlog_parts,
         url_without_scope=scope.url_without_scope,
+        list_sending_limits=list_sending_limits,
         list_option_facts=option_facts.list_option_facts,
         picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,

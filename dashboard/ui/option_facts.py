@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 from fencepost.subscriptions.options import (
     APPLICATION_FIELDS,
     BACKOFF_FIELDS,
+    CUSTOMER_LIMIT_FIELDS,
     OPTIONS_BY_NAME,
     SubscriptionOptions,
 )
@@ -16,7 +17,7 @@ _SHOWN_TOGETHER: Final = frozenset({
     *SIGNATURE_OPTION_NAMES,
     "success_statuses", "success_text", "failure_text",
     "transform", "transform_content_type",
-    "rate_limit_per_second", "max_in_flight", "ordered",
+    "rate_limit_per_second", "max_in_flight", "ordered", *CUSTOMER_LIMIT_FIELDS,
     "retry_preset", "retry_statuses", "no_retry_statuses", *BACKOFF_FIELDS,
 })  # fmt: skip
 """The options that the template puts into words, a line of them at a time."""

@@ -35,6 +35,7 @@ from fencepost.models import (
 )
 from fencepost.relay.sources import SourceState
 from fencepost.store.lists import MAX_SUCCESS_STATUS
+from fencepost.subscriptions.limits import SendingLimit
 from fencepost.text import format_count_with_noun, format_duration
 
 _MINUTE_SECONDS: Final = 60
@@ -211,6 +212,19 @@ def format_rate(per_minute: float) -> str:
     rates = [(per_minute * minutes, unit) for unit, minutes in _MINUTES_BY_RATE_UNIT.items()]
     rate, unit = next((each for each in rates if round(each[0], 1) >= 1), rates[-1])
     return f"{format_throughput(rate)} {unit}"
+
+
+def describe_whose_limit(limit: SendingLimit, *, for_customer: bool) -> str:
+    """Say whose limit is in force, and what the other is: ``set by the customer; yours is 20``."""
+    customer, customers, operator, operators = "the customer", "the customer's", "you", "yours"
+    if for_customer:
+        customer, customers, operator, operators = "you", "yours", "us", "ours"
+    if limit.is_customers:
+        other = f"; {operators} is {limit.operators:,.9g}" if limit.operators else ""
+        return f"set by {customer}{other}"
+    if limit.customers:
+        return f"set by {operator}; {customers} is {limit.customers:,.9g}"
+    return f"set by {operator}" if for_customer else ""
 
 
 def format_tenant_limits(tenant: Tenant) -> str:

@@ -8,7 +8,7 @@ from typing import Final
 
 from fencepost.dashboard.runtime import is_portal_request, reword_for_portal
 from fencepost.errors import ConflictError, FencepostError, InvalidInputError
-from fencepost.subscriptions.options import OPTIONS_BY_NAME
+from fencepost.subscriptions.options import CUSTOMER_LIMIT_FIELDS, OPTIONS_BY_NAME
 from fencepost.text import capitalize_first
 
 REFUSALS: Final = (InvalidInputError, ConflictError)
@@ -23,6 +23,7 @@ _WORDS_BY_API_NAME: Final = {
     "client_certificate": "a client certificate",
     "client_id": "the client id",
     "client_secret": "the client secret",
+    **dict.fromkeys(CUSTOMER_LIMIT_FIELDS, "this limit"),
     "deadline_seconds": "the deadline",
     "event_type": "the event type",
     "failure_text": "this text",

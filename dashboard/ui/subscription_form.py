@@ -20,7 +20,12 @@ from fencepost.store.configuration.secrets import read_secret_fingerprints
 from fencepost.subscriptions.chat import BODY_TEMPLATES
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import for_form
-from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, OptionDefinition
+from fencepost.subscriptions.options import (
+    BACKOFF_FIELDS,
+    CUSTOMER_LIMIT_FIELDS,
+    OPTIONS_BY_NAME,
+    OptionDefinition,
+)
 
 _OPTIONS_SHOWN_IN_FORM: Final = {
     name: option for name, option in OPTIONS_BY_NAME.items() if option.form
@@ -119,7 +124,7 @@ def values_for_stale_check(
         name + stale_forms.WRITE_ONLY_FIELD_SUFFIX: fingerprint
         for name, fingerprint in fingerprints.items()
     }
-    hidden = _OPERATOR_ONLY_FIELDS if is_portal_request() else ()
+    hidden = _OPERATOR_ONLY_FIELDS if is_portal_request() else CUSTOMER_LIMIT_FIELDS
     return {name: text for name, text in values.items() if name not in hidden}
 
 

@@ -240,8 +240,9 @@ def _backlog_and_worker_gauges(status: DatabaseStatus) -> Iterator[Metric]:
         count_recent_dead_letters(current_request_connection(), QUICK_COUNT_CAP)[0],
     )
     yield _make_gauge(
-        "oldest_due_seconds", "How long the oldest due delivery has waited.",
-        status.age_of(counts.oldest_due_at),
+        "oldest_due_seconds",
+        "How long the oldest due delivery has waited, unless for a pause or a customer's limit.",
+        status.age_of(counts.oldest_late_at),
     )  # fmt: skip
     yield _make_gauge(
         "outbox_oldest_seconds", "How long the oldest event has waited for fan-out.",

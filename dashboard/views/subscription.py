@@ -73,6 +73,7 @@ from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import read_rollup_checksum
 from fencepost.store.statistics.trends import read_backlog_trend
+from fencepost.subscriptions.limits import list_sending_limits
 from fencepost.subscriptions.urls import url_warnings
 
 _DETAIL_PAGE_TEMPLATE: Final = "subscriptions/show.html"
@@ -228,8 +229,10 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         backlog_in_words = trend.size_and_trend_sentence
     whole_url = endpoint_url_if_admin(id_)
     has_key_pair = subscription.signature_scheme == "ed25519"
+    why_stays_off = ops.plans.read_allowance(ctx).why_not_turn_on(subscription)
     return {
         "subscription": subscription,
+        "why_stays_off": why_stays_off,
         "owner": owner,
         "is_limited": is_limited,
         "health": health,
@@ -254,7 +257,10 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "success": read_success_charts([id_])[id_] if is_portal_request() else None,
         "overlap_end": read_old_secrets_expiry(conn, id_),
         "actions": actions.buttons_for_subscription(
-            subscription, g.actor.role, has_old_secrets=has_valid_old_secrets(conn, id_)
+            subscription,
+            g.actor.role,
+            has_old_secrets=has_valid_old_secrets(conn, id_),
+            stays_off=bool(why_stays_off),
         ),
     }
 
@@ -265,10 +271,8 @@ def _is_delayed_by_limits(
     """Return whether ordering or a limit can explain why deliveries are late while workers run."""
     if oldest_due_at is None or g.now - oldest_due_at <= _OVERDUE_DELIVERY_THRESHOLD:
         return False
-    has_limits = subscription.ordered or any(
-        each.rate_limit_per_second or each.max_in_flight
-        for each in (subscription, owner or subscription)
-    )
+    shared_limit = owner and (owner.rate_limit_per_second or owner.max_in_flight)
+    has_limits = bool(subscription.ordered or list_sending_limits(subscription) or shared_limit)
     return has_limits and is_any_worker_alive(ctx.conn)
 
 
@@ -403,6 +407,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
     }
     if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
         context |= _test_delivery_context(delivery)
+        context["why_stays_off"] = ops.plans.read_allowance(ctx).why_not_turn_on(sub)
     else:
         release = _first_retry_wait_reason([delivery]) if delivery else None
         wait_reason = release.reason if release else ""

@@ -151,6 +151,9 @@ def _render_action_confirmation(
     if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     subscription = subscriptions.get_subscription(ctx.conn, id_)
+    allowance = ops.plans.read_allowance(ctx)
+    if name in {"resume", "pause"} and (why := allowance.why_not_turn_on(subscription)):
+        return _render_plan_limit(subscription.name, why)
     current_backlog = backlog.read_backlog(ctx.conn, id_, tenant=g.actor.tenant, counts_dead=False)
     waiting = None
     if name == "resume":
@@ -159,6 +162,7 @@ def _render_action_confirmation(
         "subscriptions/confirm.html",
         status=422 if fault or until else 200,
         until=until,
+        allowance=allowance,
         is_tenant_paused=waiting and is_tenant_paused(ctx.conn, subscription.tenant),
         subscription=subscription,
         action=actions.reword_action_for_subscription(subscription, action),
@@ -172,6 +176,10 @@ def _render_action_confirmation(
     )
 
 
+def _render_plan_limit(title: str, why: str) -> Response:
+    return render_page_or_fragment("subscriptions/plan_limit.html", title=title, why=why)
+
+
 # Creating and editing
 
 
@@ -180,6 +188,8 @@ def _render_action_confirmation(
 @also_in_portal
 def new() -> Response:
     """Show the form for a new subscription."""
+    if why := ops.plans.read_allowance(ctx).why_not_add:
+        return _render_plan_limit("Add an endpoint", why)
     return _render_subscription_form()
 
 

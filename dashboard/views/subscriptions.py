@@ -49,13 +49,11 @@ NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
 @also_in_portal
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
+    context = _read_list_context()
     if is_portal_request():
-        context = _portal_list_context()
         context |= load_log_template_context(
             LogFilter(DeliveryFilter(is_bound=True)), is_short=True
         )
-    else:
-        context = _operator_list_context()
     return render_page_or_fragment("subscriptions/list.html", **context)
 
 
@@ -65,9 +63,14 @@ def index() -> Response:
 @coalesce_identical_requests
 def list_region() -> Response:
     """Refresh the table of subscriptions."""
-    context = _portal_list_context() if is_portal_request() else _operator_list_context()
-    version = (context["table"], context["here"])
+    context = _read_list_context()
+    version = (context["table"], context["here"], context["allowance"])
     return render_block_or_304("subscriptions/list.html", "rows", version=version, **context)
+
+
+def _read_list_context() -> dict[str, Any]:
+    context = _portal_list_context() if is_portal_request() else _operator_list_context()
+    return context | {"allowance": ops.plans.read_allowance(ctx)}
 
 
 def _operator_list_context() -> dict[str, Any]:
@@ -124,7 +127,6 @@ def _portal_list_context() -> dict[str, Any]:
         ],
         "maximum": cap,
         "paused_reason": is_paused and get_tenant(ctx.conn, g.actor.tenant).pause_explanation,
-        "why_full": ops.subscriptions.message_if_at_endpoint_limit(ctx),
     }
 
 

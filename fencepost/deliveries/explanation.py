@@ -31,6 +31,7 @@ from fencepost.models import (
     TrailRow,
     source_name_from_event_host,
 )
+from fencepost.subscriptions.limits import list_sending_limits
 from fencepost.text import escape_to_one_line, format_duration, format_timestamp
 
 FENCED_OUT_LABEL: Final = "FENCED_OUT"  # shown in place of a state for a fenced write
@@ -334,16 +335,13 @@ def _why_not_claimed(context: SendingConditions) -> str:
 
 
 def _describe_next_claim(context: SendingConditions) -> str:
-    subscription = context.subscription
+    own = list_sending_limits(context.subscription)
     limits = {
-        "subscription": format_sending_limits(
-            subscription.rate_limit_per_second, subscription.max_in_flight
-        ),
-        "tenant": format_sending_limits(context.tenant_rate, context.tenant_max_in_flight),
+        "its subscription's": ", ".join(str(each) for each in own if not each.is_customers),
+        "the customer's own": ", ".join(str(each) for each in own if each.is_customers),
+        "its tenant's": format_sending_limits(context.tenant_rate, context.tenant_max_in_flight),
     }
-    limit_clauses = [
-        f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
-    ]
+    limit_clauses = [f"as {whose} limit allows: {text}" for whose, text in limits.items() if text]
     if limit_clauses:
         return f"A worker claims it {'; and '.join(limit_clauses)}."
     return "The next worker with a free slot claims it."

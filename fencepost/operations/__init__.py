@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         mail,
         pauses,
         payloads,
+        plans,
         publishing,
         sources,
         subscriptions,
@@ -37,7 +38,8 @@ if TYPE_CHECKING:
 __all__ = [
     "accounts", "audit", "bulk", "counted", "dead_letters", "deliveries", "event_log",
     "event_types", "health", "holds", "incidents", "logins", "losses", "mail", "pauses",
-    "payloads", "publishing", "sources", "subscriptions", "tenants", "tokens", "users", "workers",
+    "payloads", "plans", "publishing", "sources", "subscriptions", "tenants", "tokens", "users",
+    "workers",
 ]  # fmt: skip
 
 

@@ -16,7 +16,7 @@ from fencepost.health.account import Account, OffPeriod
 from fencepost.health.incidents import Incident
 from fencepost.health.story import EDIT_LOOKBACK_PERIOD, IncidentReport
 from fencepost.models import AuditEntry, Discard, Replay
-from fencepost.operations import bulk, pauses
+from fencepost.operations import bulk, pauses, plans
 from fencepost.operations.accounts import (
     MoreThanShownError,
     Shown,
@@ -168,6 +168,8 @@ def send_missing_events(
             ctx.check_replay_limit(conn, planned=planned)
     sending = _Sending(ctx, report)
     if resumes:
+        with ctx.transaction():  # before any replay starts
+            plans.require_room_to_turn_on(ctx, report.subscription)
         sending.resume_and_send()
     else:
         sending.send(until)

@@ -13,7 +13,7 @@ from fencepost.deliveries.states import WAITING
 from fencepost.errors import ConflictError
 from fencepost.health.account import Account
 from fencepost.models import Discard, Subscription, Tenant
-from fencepost.operations import accounts, bulk
+from fencepost.operations import accounts, bulk, plans
 from fencepost.operations.accounts import Shown
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration import subscriptions, tenants
@@ -36,6 +36,8 @@ def stop_subscription(
     stop = subscriptions.turn_off_subscription if off else subscriptions.pause_subscription
     asked = {"reason": reason, "off": off or None}
     with ctx.audited_transaction("subscription.pause", id_, request_params=asked) as (conn, actor):
+        if not off:
+            plans.require_room_to_turn_on(ctx, subscriptions.lock_subscription(conn, id_))
         return stop(conn, id_, reason=reason, actor=actor, cause=ctx.caller.cause)
 
 
@@ -79,14 +81,19 @@ def resume_subscription(
 
     Raises MoreThanShownError.
     """
+    require_room = partial(plans.require_room_to_turn_on, ctx)
     if (discard or shown) and (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
         subscriptions.refuse_managed_to_tenant(ctx.conn, sub)  # before anything is discarded
+        with ctx.transaction():  # first, so that a refusal discards nothing
+            require_room(sub)
         until = _check_paused(ctx, shown, partial(count_paused_by_subscription, ctx, sub))
         if discard:
             replay_changes.withdraw_from(ctx.conn, [id_])
             _discard_backlog(ctx, DeliveryFilter(sub=(id_,), until=until), patience)
     with ctx.audited_transaction("subscription.resume", id_) as (conn, actor):
-        return subscriptions.resume_subscription(conn, id_, actor=actor, cause=ctx.caller.cause)
+        return subscriptions.resume_subscription(
+            conn, id_, actor=actor, cause=ctx.caller.cause, check=require_room
+        )
 
 
 def resume_tenant(

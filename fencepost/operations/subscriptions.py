@@ -9,6 +9,7 @@ from uuid import UUID
 
 from fencepost.errors import ConflictError, ForbiddenError, InvalidInputError, RateLimitedError
 from fencepost.models import Subscription
+from fencepost.operations import plans
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import read_old_secrets_expiry, unseal_urls
@@ -120,10 +121,7 @@ def add_validated_subscription(
     ctx: OperationContext, spec: SubscriptionSpec
 ) -> AddSubscriptionResult:
     """Add a validated subscription. Call this in the transaction of an audited action."""
-    if ctx.caller.tenant is not None:
-        subscriptions.serialize_tenant_limit_checks(ctx.conn, ctx.caller.tenant)
-    if why := message_if_at_endpoint_limit(ctx):
-        raise ConflictError(why)
+    plans.require_room_to_add(ctx)
     added, secret = subscriptions.add_subscription(
         ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
     )
@@ -142,17 +140,6 @@ def apply_validated_change(
 def url_rules_for_caller(ctx: OperationContext) -> EndpointEgressRules:
     """Return the rules for endpoint URLs, with error messages worded for the caller."""
     return ctx.settings.endpoint_url_rules.with_safe_errors_if_bound(ctx.caller.tenant)
-
-
-def message_if_at_endpoint_limit(ctx: OperationContext) -> str | None:
-    """Return an error message if the caller's tenant has reached its endpoint limit."""
-    maximum = ctx.settings.tenant_max_endpoints
-    tenant = ctx.caller.tenant
-    if tenant is None or subscriptions.count_tenant_subscriptions(ctx.conn, tenant) < maximum:
-        return None
-    if not maximum:
-        return "To add an endpoint, contact support."
-    return f"You have reached your endpoint limit of {maximum}. Remove one, or contact support."
 
 
 def host_of_url(url: str) -> str:
@@ -264,6 +251,7 @@ def send_test_event(ctx: OperationContext, id_: UUID, event_type: str | None = N
     """Publish a test event, and return its id. Tenants are rate limited."""
     with ctx.audited_transaction("subscription.test", id_) as (conn, actor):
         if ctx.caller.tenant is not None:
+            subscriptions.lock_subscription(conn, id_, is_test=True)  # first, as a resume does
             subscriptions.serialize_tenant_limit_checks(conn, ctx.caller.tenant)
             recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
             if recent_tests >= MAX_TEST_EVENTS_PER_MINUTE:

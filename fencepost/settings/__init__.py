@@ -479,7 +479,7 @@ class Settings:
     )
     tenant_max_endpoints: int = declare_setting(
         read.integer_parser(0, 100_000),
-        "How many endpoints a customer can add",
+        "How many endpoints a customer can have, unless the tenant has its own `max_endpoints`",
         default="20",
     )
     tenant_replays_per_hour: int = declare_setting(

@@ -200,6 +200,10 @@ class Terms(Limits, Expressions, total=False):
     ]
     retry_statuses: Annotated[Statuses | None, Meta(description="additional statuses to retry")]
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
+    customer_max_in_flight: Annotated[int, _rules("customer_max_in_flight")] | None
+    customer_rate_limit_per_second: (
+        Annotated[float, _rules("customer_rate_limit_per_second")] | None
+    )
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
     deadline_seconds: Annotated[
         Annotated[float, _rules("deadline_seconds")] | None,
@@ -349,6 +353,8 @@ class Subscription(TypedDict):
     no_retry_statuses: list[int]
     max_in_flight: int | None
     rate_limit_per_second: float | None
+    customer_max_in_flight: int | None
+    customer_rate_limit_per_second: float | None
     ordered: bool
     filter: str | None
     transform: str | None

@@ -161,6 +161,17 @@ n.paused_reason IS NOT NULL
 -- Also false for a removed subscription, whose deliveries are about to end.
 (SELECT {is_sending_paused} FROM webhook_subscriptions s WHERE s.id = {sub} AND s.removed_at IS NULL) IS TRUE
 
+-- name: max_in_flight_in_force
+-- Of the operator's limit and the customer's, the lower applies. subscriptions/limits.py says the same for pages.
+least(s.max_in_flight, s.customer_max_in_flight)
+
+-- name: rate_in_force
+least(s.rate_limit_per_second, s.customer_rate_limit_per_second)
+
+-- name: is_paced_by_customer
+-- Its deliveries wait because the customer wants that, which must not wake an operator.
+(s.customer_max_in_flight = {max_in_flight_in_force} OR s.customer_rate_limit_per_second = {rate_in_force}) IS TRUE
+
 -- name: has_unfinished_test
 (SELECT true FROM webhook_deliveries d
   WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id

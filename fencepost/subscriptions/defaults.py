@@ -17,7 +17,12 @@ from fencepost.subscriptions.conventions import (
     DEFAULT_SIGNATURE_HEADER,
     InstallationConventions,
 )
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, SubscriptionOptions
+from fencepost.subscriptions.options import (
+    CUSTOMER_LIMIT_FIELDS,
+    OPTIONS_BY_NAME,
+    SCHEDULE_FIELDS,
+    SubscriptionOptions,
+)
 
 _OPTIONS: Final = {
     name: option
@@ -66,8 +71,9 @@ def keep_stored(
     """Return the fields and conventions with which ``apply`` reads a stored subscription's entry.
 
     Settings are for new subscriptions. So where one is set, an omitted option keeps its value.
+    The customer's limits always do.
     """
-    kept = {}
+    kept = {name: getattr(old, name) for name in CUSTOMER_LIMIT_FIELDS}
     for name, option in _OPTIONS.items():
         is_set = getattr(conventions, name) != getattr(DEFAULT_CONVENTIONS, name)
         if is_set and not (option.not_for_chat and _is_chat(fields)):

@@ -35,6 +35,8 @@ SCHEDULE_FIELDS: Final = ("retry_preset", *BACKOFF_FIELDS)
 """The options that ``schedules.resolve`` decides together."""
 APPLICATION_FIELDS: Final = ("metadata", "managed")
 """The options that no caller bound to a tenant may set, and that ``apply`` keeps if omitted."""
+CUSTOMER_LIMIT_FIELDS: Final = ("customer_rate_limit_per_second", "customer_max_in_flight")
+"""The options that belong to the customer. An operator changes them only by naming them."""
 THREE_DAYS: Final = "three-days"
 
 
@@ -501,6 +503,16 @@ class SubscriptionOptions(SendingOptions):
         NumberType(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True),
         "Concurrent requests, over all workers.",
         FormFieldLayout("limits", "Max. in flight", "no limit"),
+    )] = None
+    customer_rate_limit_per_second: Annotated[float | None, OptionDefinition(
+        NumberType(0.001, 10_000),
+        "The customer's own limit on requests per second. The lower of the two applies.",
+        FormFieldLayout("pace", "Requests per second", "no limit"), by_customers=True,
+    )] = None
+    customer_max_in_flight: Annotated[int | None, OptionDefinition(
+        NumberType(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True),
+        "The customer's own limit on concurrent requests. The lower of the two applies.",
+        FormFieldLayout("pace", "Requests at a time", "no limit"), by_customers=True,
     )] = None
     ordered: Annotated[bool, OptionDefinition(
         BooleanType(), "Send one event at a time, in publishing order.", FormFieldLayout(),

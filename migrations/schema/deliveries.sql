@@ -239,7 +239,9 @@ CREATE FUNCTION webhook_keep_flow() RETURNS trigger
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    IF NEW.removed_at IS NULL AND (NEW.ordered OR NEW.max_in_flight IS NOT NULL OR NEW.rate_limit_per_second IS NOT NULL) THEN
+    IF NEW.removed_at IS NULL
+       AND (NEW.ordered OR num_nonnulls(NEW.max_in_flight, NEW.rate_limit_per_second,
+                                        NEW.customer_max_in_flight, NEW.customer_rate_limit_per_second) > 0) THEN
         INSERT INTO webhook_flows (subscription_id) VALUES (NEW.id) ON CONFLICT (subscription_id) DO NOTHING;
     ELSE
         DELETE FROM webhook_flows WHERE subscription_id = NEW.id;

@@ -84,7 +84,8 @@ BEGIN
                -- The version changes with every write to the subscription or its secrets, and when a secret expires.
                SELECT concat(s.xmin, ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
                                             WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > made_at))) AS version,
-                      s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL AS is_open
+                      s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL
+                      AND s.customer_max_in_flight IS NULL AND s.customer_rate_limit_per_second IS NULL AS is_open
                  FROM webhook_subscriptions s WHERE s.id = m.subscription_id OFFSET 0) s
          CROSS JOIN unnest(m.ids[:coalesce(rooms[array_position(subscriptions, m.subscription_id)], room)]) WITH ORDINALITY AS f(id, n)
          WHERE s.is_open

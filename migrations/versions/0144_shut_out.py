@@ -25,6 +25,6 @@ def upgrade() -> None:
     execute_sql("0144_customers.sql", "0141_guest_logins.sql", "0141_recreated.sql")
     execute_in_views("0144_replay_views.sql")
     execute_in_views("0144_customer_views.sql")
-    execute_sql("0144_plans.sql")
+    execute_sql("0144_plans.sql", "0144_customer_limits.sql")
     execute_in_views("0144_plan_views.sql")
     execute_sql("0144_managed.sql")

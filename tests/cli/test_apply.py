@@ -53,6 +53,8 @@ subscriptions:
     retry_statuses: [404]
     no_retry_statuses: 503
     rate_limit_per_second: ${{RATE:-2}}
+    customer_rate_limit_per_second: 1
+    customer_max_in_flight: 3
     ordered: yes
     filter: payload.total > 100 && event.type.startsWith("invoice.")
     transform: |
@@ -449,3 +451,12 @@ def test_subscriptions_with_one_name_and_unknown_ids_are_added_once(fencepost):
     file = json.dumps({"subscriptions": entries})
     planned = fencepost.run("apply", "-f", "-", "--dry-run", stdin=file).stdout
     assert "matches none of this name" in planned
+
+
+def test_an_export_and_an_apply_leave_the_customers_limits_alone(apply, fencepost):
+    fencepost.run("subscription", "add", "a", URL, "--customer-max-in-flight", 3)
+    exported = fencepost.run("export").stdout
+    fencepost.run("subscription", "edit", "a", "--customer-max-in-flight", 2, "--max-in-flight", 9)
+    assert "1 updated" in apply(exported).stdout
+    sub = fencepost.json("subscription", "show", "a")
+    assert (sub["max_in_flight"], sub["customer_max_in_flight"]) == (None, 2)

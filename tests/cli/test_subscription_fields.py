@@ -36,6 +36,7 @@ def flags(tmp_path, monkeypatch):
         "--header", "X-A: 1", "--header", "X-B: 2", "--max-attempts", 3,
         "--backoff-base-seconds", 7, "--backoff-cap-seconds", 8, "--retry-status", 404,
         "--no-retry-status", 503, "--max-in-flight", 2, "--rate-limit-per-second", 0.5, "--ordered",
+        "--customer-max-in-flight", 1, "--customer-rate-limit-per-second", 3,
         "--filter", f"@{tmp_path}/filter.cel", "--transform", "'a'", "--deadline-seconds", 4,
         "--user-agent", "Shop/1", "--success-status", 409, "--success-text", "ok",
         "--failure-text", "no", "--oauth2-token-url", f"{URL}?k=hush", "--oauth2-client-id", "me",

@@ -122,3 +122,12 @@ def test_a_tenants_name_is_not_taken_for_a_new_id(fencepost):
         ("subscription", "add", "shop", "http://127.0.0.1:9009/hook"),
     ):
         assert "'17'" in fencepost.run(*command, "--tenant", "Initech", status=2).stderr
+
+
+def test_max_endpoints_is_set_kept_and_cleared(fencepost):
+    def after(*arguments):
+        return fencepost.json("tenant", *arguments)["max_endpoints"]
+
+    assert after("add", "acme", "--max-endpoints", 0) == 0
+    assert after("edit", "acme", "--max-in-flight", 3) == 0
+    assert after("edit", "acme", "--max-endpoints", "none") is None

@@ -198,8 +198,7 @@ MEANT = {
     "subscription.* portal subscriptions.1.stop_cause": "the customer did it, not an operator",
     "*.start page audit.0.params.reason": "the page asks for the reason after the draft",
     "discard.start command json.*": "the command waits for the end, and the API does not",
-    "tenant.update page audit.0.params.rate_*": "a form sets both limits",
-    "tenant.update apply audit.0.params.rate_*": "so does a file",
+    "tenant.update apply audit.0.params.rate_*": "a file sets both limits",
     "token.create * tokens.0.parent_id": "only a token that a token has made has a parent",
     "user.add command audit.1.*": "the command takes a password, and the others make a login link",
 }

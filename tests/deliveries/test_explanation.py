@@ -76,6 +76,7 @@ def test_a_backoff_without_a_worker_warns() -> None:
         ({"workers": 0, "last_beat": None}, "No worker has been started yet."),
         ({"behind": UUID(int=5)}, f"It is queued behind {UUID(int=5)}."),
         ({"rate_limit_per_second": 2.5, "max_in_flight": 3}, "2.5 per second, 3 in flight."),
+        ({"max_in_flight": 3, "customer_max_in_flight": 2}, "own limit allows: 2 in flight."),
     ],
 )
 def test_a_due_delivery_says_what_it_waits_for(more: dict[str, Any], says: str) -> None:

@@ -24,6 +24,7 @@ from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
+from fencepost.store.statistics import backlog, trends
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.jobs.health import update_alerts
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -483,6 +484,23 @@ def test_local_error_suppresses_queue_alert_only_for_its_subscription(watch):
     watch.wait(120)
     fail_locally(watch.conn, [blocked])
     assert breached(watch.conn) == {"deliveries.blocked", "queue.old"}
+
+
+@pytest.mark.parametrize("limit", ["rate_limit_per_second", "max_in_flight"])
+def test_waiting_for_a_customers_own_limit_raises_no_alert(watch, limit):
+    def let_wait(operators):
+        columns = {limit: operators, f"customer_{limit}": 2}
+        make_deliveries(watch.conn, make_subscription(watch.conn, tenant="acme", **columns))
+        watch.wait(120)
+
+    let_wait(None)
+    let_wait(3)
+    assert breached(watch.conn) == set()
+    assert backlog.count_or_estimate_backlog(watch.conn).oldest_late_at is None
+    assert not trends.list_overdue_deliveries(watch.conn, is_live=True, limit=5)
+    let_wait(1)
+    assert breached(watch.conn) == {"queue.old"}
+    assert backlog.count_or_estimate_backlog(watch.conn).oldest_late_at is not None
 
 
 def test_wide_outage_suppresses_other_alerts_only_while_nothing_is_sent(watch):

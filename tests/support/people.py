@@ -214,6 +214,40 @@ class People:
         self.ledger.resume(endpoint)
         return f"The {person.role} resumes {endpoint.name}{told}."
 
+    @action(0)
+    def set_own_pace(self, endpoint, _):
+        """The customer's limits slow an endpoint down, and leave the operator's as they are."""
+        path = f"/subscriptions/{endpoint.id}"
+        customer = self.world.person(endpoint.customer)
+        own = {f"customer_{name}": value for name, value in KINDS["limited"].items()}
+        before = self.world.api(path)
+        form = _form_for(customer.read(f"{path}/edit"), "/update")
+        _, is_done = customer.submit(form, name=endpoint.name, picked=before["event_types"], **own)
+        require(is_done, "a button works", form.label)
+        after = self.world.api(path)
+        saved = {name: after[name] for name in (*own, *KINDS["limited"])}
+        due = {name: before[name] for name in KINDS["limited"]} | own
+        require(saved == due, "each party keeps its limits", saved)
+        return f"The customer limits {endpoint.name}."
+
+    @action(0)
+    def resume_on_a_plan_for_one(self, endpoint, rng):
+        """Only an endpoint that is off stays so, and only while another is on or paused."""
+        tenant = f"/tenants/{endpoint.tenant}"
+        path = f"/subscriptions/{endpoint.id}"
+        customer = self.world.person(endpoint.customer)
+        self.calls.patch(tenant, json={"max_endpoints": 1})
+        others = [each for each in self.ledger.of_tenant(endpoint.tenant) if each is not endpoint]
+        stays_off = endpoint.state == "off" and any(each.state != "off" for each in others)
+        is_offered = f"{path}/confirm/resume" in customer.read(path)
+        require(is_offered != stays_off, "a button is offered only if it works", endpoint.name)
+        if is_offered:
+            dialog = f"{path}/confirm/resume"
+            self._resume_in_dialog(customer, dialog, endpoint, lambda: [endpoint], rng)
+            self.ledger.resume(endpoint)
+        self.calls.patch(tenant, json={"max_endpoints": None})
+        return f"The customer, on a plan for one, tries to resume {endpoint.name}."
+
     @action(2)
     def pause_tenant(self, endpoint, _):
         if endpoint.customer is None or endpoint.tenant in self.ledger.paused_tenants:

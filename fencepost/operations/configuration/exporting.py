@@ -24,7 +24,12 @@ from fencepost.store.sending.holds import list_holds
 from fencepost.subscriptions.conventions import InstallationConventions
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import to_spell_out
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, SCHEDULE_FIELDS, SubscriptionOptions
+from fencepost.subscriptions.options import (
+    CUSTOMER_LIMIT_FIELDS,
+    OPTIONS_BY_NAME,
+    SCHEDULE_FIELDS,
+    SubscriptionOptions,
+)
 
 
 def export_sections(
@@ -115,6 +120,8 @@ def _export_subscription(
     if section_for_subscription(sub.event_types) == "alerts":
         defaults["event_types"] = (ALERT_EVENT_TYPE_GLOB,)
     terms = {name: getattr(sub, name) for name in OPTIONS_BY_NAME if name not in SCHEDULE_FIELDS}
+    if not is_moving:  # applying the file later would undo what the customer has chosen since
+        terms |= dict.fromkeys(CUSTOMER_LIMIT_FIELDS)
     leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
     fields = _drop_defaults(leading_fields | terms, defaults)
     entry = {**fields, "event_types": sub.event_types}

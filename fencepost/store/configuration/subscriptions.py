@@ -5,7 +5,7 @@ NotFoundError. URLs, header values and secrets are sealed before they reach the 
 raises KeyUnavailableError if the workers have none of the keyring's keys.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from datetime import timedelta
 from functools import partial
@@ -137,9 +137,10 @@ def serialize_tenant_limit_checks(conn: Connection[Any], tenant: str) -> None:
     conn.execute(_SQL.serialize_tenant_limit_checks, {"tenant": tenant})
 
 
-def count_tenant_subscriptions(conn: Connection[Any], tenant: str) -> int:
-    """Count a tenant's subscriptions, except removed ones."""
-    return cast("int", fetch_value(conn, _SQL.count_tenant_subscriptions, {"tenant": tenant}))
+def read_endpoint_usage(conn: Connection[Any], tenant: str) -> tuple[int | None, int, int]:
+    """Return a tenant's own ``max_endpoints``, how many count towards it, and how many are on."""
+    ((maximum, endpoints, on),) = conn.execute(_SQL.read_endpoint_usage, {"tenant": tenant})
+    return maximum, endpoints, on
 
 
 def list_active_and_stopped_ids(
@@ -414,10 +415,13 @@ def resume_subscription(
     *,
     actor: str,
     cause: ChangeCause = ChangeCause.OPERATOR,
+    check: Callable[[Subscription], None] | None = None,
 ) -> Subscription:
-    """Turn a subscription on, and release its held deliveries."""
+    """Turn a subscription on, and release its held deliveries. ``check`` first gets it, locked."""
     replay_changes.end_waits(conn, subscription_id)
     previous = lock_subscription(conn, subscription_id)
+    if check:
+        check(previous)
     change = find_change(SubscriptionState.ACTIVE, cause)
     resumed = _change_state(conn, _SQL.resume_subscription, subscription_id, change)
     if resumed is not None:

@@ -56,8 +56,9 @@ SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name
 -- The lock is a statement of its own, so that the count that follows sees what the previous lock holder committed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
 
--- name: count_tenant_subscriptions
-SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
+-- name: read_endpoint_usage
+SELECT (SELECT t.max_endpoints FROM webhook_tenants t WHERE t.id = %(tenant)s), count(*), count(*) FILTER (WHERE off_at IS NULL)
+  FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL AND NOT managed
 
 -- name: list_active_and_stopped_ids
 SELECT array_agg(id) FILTER (WHERE state = 'active' AND removed_at IS NULL),

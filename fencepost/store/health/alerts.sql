@@ -55,7 +55,7 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
 
 -- name: check_queue_old
 -- The age of the oldest event that awaits fan-out, or of the oldest due delivery in a live lane.
--- Replays, paused subscriptions and paused tenants wait on purpose, so they do not count.
+-- Replays, pauses and customers' own limits make deliveries wait on purpose, so they do not count.
 -- Nor do an ordered subscription's deliveries that wait behind an event on hold, or one that has an incident.
 -- A skip scan finds the first delivery of each non-empty lane.
 WITH RECURSIVE
@@ -90,7 +90,7 @@ oldest AS (
               FROM first f
               JOIN webhook_subscriptions s ON s.id = f.subscription_id AND s.state = 'active'
              WHERE f.lane = 0 AND f.at < (SELECT now FROM t)
-               AND NOT {has_paused_tenant}
+               AND NOT {has_paused_tenant} AND NOT ({is_paced_by_customer})
                AND (s.ordered AND ({is_head_on_hold(s.id)})) IS NOT TRUE
                AND NOT (s.ordered AND s.id IN (SELECT i.subscription_id FROM webhook_open_incidents i) AND {may_skip})
                AND s.id NOT IN ({subscriptions_with_local_errors}) AND NOT ({is_local_outage})),

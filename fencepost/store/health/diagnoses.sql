@@ -110,7 +110,7 @@ WITH
 subs AS MATERIALIZED (
     SELECT s.id, s.tenant, s.ordered, s.event_type_patterns || s.tenant_patterns AS patterns,
            greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-           num_nonnulls(s.max_in_flight, s.rate_limit_per_second, n.max_in_flight,
+           num_nonnulls({max_in_flight_in_force}, {rate_in_force}, n.max_in_flight,
                         n.rate_limit_per_second) > 0 AS is_limited
       FROM unnest(%(subs)s::uuid[]) AS o(id)
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s

@@ -231,13 +231,13 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 -- Deliveries that were leased before the subscription's last change may exceed its current limit.
 -- Tests are outside the order.
 SELECT d.subscription_id, count(*) AS in_flight,
-       least(s.max_in_flight,
+       least({max_in_flight_in_force},
              CASE WHEN s.ordered THEN 1 + count(*) FILTER (WHERE fencepost_is_test(d.event_type)) END) AS allowed
   FROM webhook_deliveries d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
- WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR s.max_in_flight IS NOT NULL)
+ WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR {max_in_flight_in_force} IS NOT NULL)
  GROUP BY d.subscription_id, s.id
-HAVING count(*) > least(s.max_in_flight,
+HAVING count(*) > least({max_in_flight_in_force},
                         CASE WHEN s.ordered THEN 1 + count(*) FILTER (WHERE fencepost_is_test(d.event_type)) END)
    AND min(d.updated_at) >= s.updated_at + %(grace)s::interval
 

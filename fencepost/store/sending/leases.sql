@@ -251,9 +251,9 @@ refused AS MATERIALIZED (
 -- The webhook_flows row, through which workers share a subscription's limits,
 -- is read only if the subscription is ordered or has its own limit.
 visitable AS MATERIALIZED (
-    SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate, s.state = 'paused' AS is_paused,
+    SELECT v.*, s.resumed_at, {max_in_flight_in_force} AS max_in_flight, {rate_in_force} AS rate, s.state = 'paused' AS is_paused,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
-           CASE WHEN (s.ordered OR s.max_in_flight IS NOT NULL OR s.rate_limit_per_second IS NOT NULL)
+           CASE WHEN (s.ordered OR {max_in_flight_in_force} IS NOT NULL OR {rate_in_force} IS NOT NULL)
                      AND s.removed_at IS NULL
                 THEN (SELECT f.version FROM webhook_flows f WHERE f.subscription_id = s.id) END AS version,
            CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by,

@@ -106,7 +106,7 @@ SELECT p.subscription_id, p.eligible, p.listed, p.requeued - l.withdrawn AS requ
           FROM webhook_incidents i WHERE i.subscription_id = p.subscription_id AND i.closed_at IS NULL) IS TRUE
        AS is_endpoint_resting,
        s.id IS NULL OR s.removed_at IS NOT NULL AS is_removed,
-       CASE WHEN s.ordered THEN 1 ELSE s.max_in_flight END AS max_in_flight, s.rate_limit_per_second AS endpoint_rate
+       CASE WHEN s.ordered THEN 1 ELSE {max_in_flight_in_force} END AS max_in_flight, {rate_in_force} AS endpoint_rate
   FROM looked l
  CROSS JOIN t
  CROSS JOIN LATERAL (SELECT * FROM webhook_replay_parts p

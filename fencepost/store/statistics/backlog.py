@@ -49,6 +49,7 @@ class BacklogCounts:
         in_outbox: events that await fan-out, and so have no deliveries yet.
         dead: in the DLQ and not discarded.
         oldest_due_at: ignores paused deliveries.
+        oldest_late_at: also ignores those that wait for a customer's own limit.
         oldest_dead_at: also None if too many discarded deliveries precede it.
     """
 
@@ -62,6 +63,7 @@ class BacklogCounts:
     in_flight: int
     dead: int
     oldest_due_at: datetime | None
+    oldest_late_at: datetime | None
     next_due_at: datetime | None
     oldest_dead_at: datetime | None
 

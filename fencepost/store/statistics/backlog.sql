@@ -101,6 +101,9 @@ due AS NOT MATERIALIZED (
 )
 SELECT least(n.queued + n.paused, %(maximum)s) AS waiting, n.queued, n.paused,
        (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
+       (SELECT p.head FROM (SELECT * FROM place WHERE NOT is_paused ORDER BY head OFFSET 0) p
+         WHERE (SELECT {is_paced_by_customer} FROM webhook_subscriptions s WHERE s.id = p.subscription_id) IS NOT TRUE
+         ORDER BY p.head LIMIT 1) AS oldest_late_at,
        (SELECT count(*)
           FROM (SELECT FROM marked l CROSS JOIN LATERAL ({due_later_subquery}) d LIMIT %(maximum)s) c) AS sleeping,
        (SELECT down FROM deferred), (SELECT on_hold FROM deferred),

@@ -68,8 +68,9 @@ def list_overdue_deliveries(
 ) -> Sequence[OverdueDelivery]:
     """List due deliveries, longest overdue first, except those of paused subscriptions and tenants.
 
-    ``is_live`` excludes the same deliveries as the alert ``queue.old``: Fencepost's own events, and
-    replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
+    ``is_live`` excludes the same deliveries as the alert ``queue.old``: Fencepost's own events,
+    replays, and those under a customer's own limit. With ``tenant``, only the first are excluded,
+    because the per-tenant index has no lanes.
     """
     scope, params = _sub_and_tenant_filter_sql(sub, None)
     lanes = _SQL.non_empty_lanes_subquery if tenant is None else _SQL.tenant_lanes_subquery

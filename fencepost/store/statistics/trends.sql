@@ -46,4 +46,4 @@ SELECT d.id, d.subscription_id, d.tenant, d.event_type, d.attempt_count, d.next_
  ORDER BY d.next_attempt_at
 
 -- name: is_live_lane
-l.lane = 0
+l.lane = 0 AND (SELECT {is_paced_by_customer} FROM webhook_subscriptions s WHERE s.id = l.subscription_id) IS NOT TRUE

@@ -129,10 +129,13 @@ def stored(records):
     return records.conn.execute(query).fetchall()
 
 
-def test_a_window_grows_with_what_arrives_and_a_silent_endpoint_holds_up_no_other(records, run):
+@pytest.mark.parametrize("rate", ["rate_limit_per_second", "customer_rate_limit_per_second"])
+def test_a_window_grows_with_what_arrives_and_a_silent_endpoint_holds_up_no_other(
+    records, run, rate
+):
     fast, silent = dead(records, "fast", 60), dead(records, "silent", 60)
     limited = dead(records, "limited", 5)
-    limit = "UPDATE webhook_subscriptions SET rate_limit_per_second = %s WHERE id = %s"
+    limit = f"UPDATE webhook_subscriptions SET {rate} = %s WHERE id = %s"
     records.conn.execute(limit, (1 / 60, limited))
     run.start()
     assert [run.answer(fast) for _ in range(4)] == [4, 8, 16, 32]

@@ -59,6 +59,21 @@ def test_resuming_and_removing_a_tenant_match_the_ledger(new_world):
 
 
 @pytest.mark.slow
+def test_a_plan_and_a_customers_own_limits_match_the_ledger(new_world):
+    steps = [
+        *((action, 0) for action in ("add", "set_own_pace", "publish", "turn_off")),
+        *((action, 1) for action in ("add", "pause", "publish", "resume_on_a_plan_for_one")),
+        ("resume_on_a_plan_for_one", 0),
+        ("turn_off", 1),
+        *((action, 0) for action in ("resume_on_a_plan_for_one", "publish")),
+    ]
+    history = [histories.Step(*step, seed) for seed, step in enumerate(steps)]
+    outcome = histories.play(history, new_world)
+    assert outcome.rule is None, str(outcome)
+    assert outcome.done == history
+
+
+@pytest.mark.slow
 def test_long_outage_dead_letters_only_events_that_waited_three_days(new_world):
     """Few of the first histories leave an endpoint down for this long."""
     rng = random.Random(0)

@@ -50,6 +50,8 @@ def send(keyring):
         {"ordered": True},
         {"max_in_flight": 5},
         {"rate_limit_per_second": 5},
+        {"customer_max_in_flight": 5},
+        {"customer_rate_limit_per_second": 5},
         {"state": "paused", "paused_reason": "operator"},
     ],
 )
