@@ -47,6 +47,7 @@ _IDEMPOTENCY_KEY_REGEX: Final = re.compile(IDEMPOTENCY_KEY_PATTERN)
 _TYPE_GLOB_REGEX: Final = re.compile(TYPE_GLOB_PATTERN)
 _REF_NAME_REGEX: Final = re.compile(REF_NAME_PATTERN)
 _RESERVED_EVENT_TYPE_PREFIX: Final = "fencepost."
+APP_EVENT_TYPE_PREFIX: Final = "fencepost.app."
 
 _MIME_TOKEN_PATTERN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
 _MEDIA_TYPE_REGEX: Final = re.compile(
@@ -116,15 +117,25 @@ def check_event_type(event_type: str) -> None:
             "an event type must be words of letters, digits, _, - and : with dots or slashes"
             f" between, at most {MAX_EVENT_TYPE_LENGTH} characters",
         )
-    if is_own_type(event_type):
+    if is_reserved_type(event_type):
         raise InvalidInputError(
             "event_type", f"event types under {_RESERVED_EVENT_TYPE_PREFIX} are reserved"
         )
 
 
+def is_reserved_type(event_type: str) -> bool:
+    """Return whether only Fencepost publishes a type, or the types of a pattern."""
+    return event_type.startswith(_RESERVED_EVENT_TYPE_PREFIX)
+
+
+def is_app_type(event_type: str) -> bool:
+    """Return whether a type or a pattern is that of events for the application."""
+    return event_type.startswith(APP_EVENT_TYPE_PREFIX)
+
+
 def is_own_type(event_type: str) -> bool:
     """Return whether a type or a pattern is one of Fencepost's own: an alert, notice or test."""
-    return event_type.startswith(_RESERVED_EVENT_TYPE_PREFIX)
+    return is_reserved_type(event_type) and not is_app_type(event_type)
 
 
 def is_test_event(event_type: str) -> bool:

@@ -203,6 +203,7 @@ class Subscription(SubscriptionOptions):
     """The signature settings last used with each earlier scheme, restored on switching back."""
     off_at: datetime | None = None  # when the subscription was turned off; ``state`` is "paused"
     stop_cause: str | None = None  # a ``ChangeCause``, unless the subscription is active
+    version: int = 1  # rises with every change
 
     @property
     def shown_state(self) -> str:

@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.names import load_tenant_names, tenant_name
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition, Page
-from fencepost.events import TENANT_WILDCARD, is_own_type
+from fencepost.events import TENANT_WILDCARD, is_reserved_type
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.configuration.subscriptions import get_subscription
@@ -212,7 +212,7 @@ def explain_why_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
         EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {tenant}",
     }
     is_unchosen = routing in {EventRoutingStatus.NO_ENDPOINT, EventRoutingStatus.NOT_SUBSCRIBED}
-    if is_unchosen and is_own_type(event.event_type):
+    if is_unchosen and is_reserved_type(event.event_type):
         return "Fencepost's own event, which no subscription had chosen"
     if routing is EventRoutingStatus.NO_ENDPOINT and not event.tenant:
         return "It names no tenant, and no subscription took such events"

@@ -7,7 +7,7 @@ from typing import Final
 from uuid import UUID
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_event_type_globs, is_own_type
+from fencepost.events import check_event_type_globs, is_reserved_type
 from fencepost.text import format_count_with_noun
 
 EVERYTHING: Final = "*"
@@ -109,6 +109,6 @@ def check_types(types: Sequence[str], *, field: str = "event_types") -> list[str
     globs = check_event_type_globs(types, field=field, maximum=MAX_TYPES)
     if not globs:
         raise InvalidInputError(field, "Name at least one event type, or * for all.")
-    if any(map(is_own_type, globs)):
-        raise InvalidInputError(field, "Alerts, notices and tests (fencepost.*) are always sent.")
+    if any(map(is_reserved_type, globs)):
+        raise InvalidInputError(field, "Fencepost's own events (fencepost.*) are always sent.")
     return [EVERYTHING] if EVERYTHING in globs else sorted(globs)

@@ -389,6 +389,7 @@ class Subscription(TypedDict):
     stop_cause: NotRequired[
         Annotated[str | None, Meta(description="why it is not active, as a code such as `gone`")]
     ]
+    version: Annotated[int, Meta(ge=1, description="rises with every change")]
     created_at: Moment
     removed_at: Moment | None
 

@@ -10,9 +10,14 @@ true
 -- Without OFFSET 0, each use of the column would read the clock again.
 (SELECT fencepost_now() AS now OFFSET 0)
 
+-- name: is_reserved_type(type)
+-- Whether only Fencepost publishes an event type.
+{type} LIKE 'fencepost.%%'
+
 -- name: is_own_type(type)
 -- Whether an event type, or a pattern, is one of Fencepost's own: an alert, a notice or a test.
-{type} LIKE 'fencepost.%%'
+-- Events for the application are not, so health and statistics treat them as any other.
+({type} LIKE 'fencepost.%%' AND {type} NOT LIKE 'fencepost.app.%%')
 
 -- name: is_type_on_hold(type)
 fencepost_is_held({type}, (SELECT webhook_held_types()))

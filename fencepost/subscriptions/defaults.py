@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final
 
-from fencepost.events import TENANT_WILDCARD, is_own_type
+from fencepost.events import TENANT_WILDCARD, is_reserved_type
 from fencepost.subscriptions import chat, schedules, signing, templates
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
@@ -158,4 +158,4 @@ def _is_alert(fields: Mapping[str, Any]) -> bool:
     types = fields.get("event_types")
     if fields.get("tenant") not in (None, TENANT_WILDCARD) or not isinstance(types, list | tuple):
         return False
-    return all(is_own_type(str(each)) for each in types)
+    return all(is_reserved_type(str(each)) for each in types)

@@ -7,7 +7,7 @@ from typing import Any, Final, cast
 
 from fencepost.deliveries import retry
 from fencepost.errors import InvalidInputError
-from fencepost.events import TENANT_WILDCARD, check_tenant_id
+from fencepost.events import APP_EVENT_TYPE_PREFIX, TENANT_WILDCARD, check_tenant_id, is_app_type
 from fencepost.expressions.sandbox import ExpressionKind
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
@@ -303,11 +303,16 @@ def _parse_options(
         raise InvalidInputError(
             "success_statuses", f"success_statuses: {min(overlap)} is listed as a failure too"
         )
+    tenant = _parse_tenant_change(values.get("tenant", old.tenant), old.tenant)
+    if tenant not in (None, TENANT_WILDCARD) and any(map(is_app_type, new.event_types)):
+        why = f"event_types: a customer's endpoint cannot get {APP_EVENT_TYPE_PREFIX}* events"
+        advice = "" if rules.is_discreet else "; subscribe to them without a tenant"
+        raise InvalidInputError("event_types", why + advice)
     return replace(
         new,
         transform_content_type=_content_type_of_transform(values, new),
         retry_statuses=_further_retry_statuses(new),
-        tenant=_parse_tenant_change(values.get("tenant", old.tenant), old.tenant),
+        tenant=tenant,
     )
 
 

@@ -255,6 +255,7 @@ CREATE INDEX webhook_operator_actions_on ON webhook_operator_actions USING btree
 CREATE INDEX webhook_operator_actions_replays ON webhook_operator_actions USING btree (tenant, created_at) WHERE ((tenant IS NOT NULL) AND (action = ANY (ARRAY['delivery.replay'::text, 'replay.start'::text])) AND (outcome = 'done'::text));
 CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_operator_actions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_operator_actions ENABLE ALWAYS TRIGGER webhook_durable;
+CREATE TRIGGER webhook_operator_actions_actor AFTER INSERT ON webhook_operator_actions FOR EACH ROW EXECUTE FUNCTION webhook_note_actor();
 CREATE CONSTRAINT TRIGGER webhook_operator_actions_doorbell AFTER INSERT ON webhook_operator_actions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION webhook_ring();
 CREATE TRIGGER webhook_operator_actions_late BEFORE INSERT ON webhook_operator_actions FOR EACH ROW WHEN (((new.tenant IS NOT NULL) OR (new.action ^@ 'tenant.'::text))) EXECUTE FUNCTION webhook_erase_late_entry();
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_operator_actions FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_operator_actions_id_seq');

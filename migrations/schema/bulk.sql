@@ -538,14 +538,14 @@ CREATE VIEW public_fencepost_tenant.webhook_published_events AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_events TO fencepost_tenant;
 
 
--- The events that a backfill may send: no tests, and none of Fencepost's own.
+-- The events that a backfill may send: no alerts, notices or tests.
 CREATE VIEW webhook_backfill_events AS
  SELECT id,
     event_type,
     tenant,
     created_at
    FROM webhook_events e
-  WHERE ((only_subscription_id IS NULL) AND (event_type !~~ 'fencepost.%'::text) AND (erased_at IS NULL) AND (NOT (EXISTS ( SELECT
+  WHERE ((only_subscription_id IS NULL) AND (erased_at IS NULL) AND ((event_type !~~ 'fencepost.%'::text) OR (event_type ~~ 'fencepost.app.%'::text)) AND (NOT (EXISTS ( SELECT
            FROM webhook_outbox o
           WHERE (o.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
            FROM webhook_tenant_outbox o

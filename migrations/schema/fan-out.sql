@@ -465,13 +465,16 @@ REVOKE ALL ON FUNCTION webhook_shared_subscribers(types_with_tenant text[], type
 GRANT ALL ON FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) TO fencepost_worker;
 
 
--- Whether a subscription's patterns match an event type. '*' never matches Fencepost's own events.
+-- Whether a subscription's patterns match an event type. Only patterns with their prefix match 'fencepost.' and 'fencepost.app.'.
 CREATE FUNCTION fencepost_takes_type(patterns text[], event_type text) RETURNS boolean
-    LANGUAGE plpgsql IMMUTABLE COST 10
+    LANGUAGE plpgsql IMMUTABLE COST 10 PARALLEL SAFE
     AS $$
 BEGIN
     IF event_type LIKE 'fencepost.%' THEN
-        RETURN EXISTS (SELECT FROM unnest(patterns) AS p(pattern) WHERE p.pattern LIKE 'fencepost.%' AND event_type LIKE p.pattern);
+        RETURN EXISTS (
+            SELECT FROM unnest(patterns) AS p(pattern)
+             WHERE event_type LIKE p.pattern
+               AND p.pattern LIKE CASE WHEN event_type LIKE 'fencepost.app.%' THEN 'fencepost.app.%' ELSE 'fencepost.%' END);
     END IF;
     RETURN event_type LIKE ANY (patterns);
 END $$;
@@ -488,11 +491,11 @@ CREATE FUNCTION fencepost_took_type(former_types jsonb, moment timestamp with ti
     LANGUAGE plpgsql STABLE COST 10 PARALLEL SAFE
     AS $$
 BEGIN
-    RETURN EXISTS (
-        SELECT FROM jsonb_array_elements_text((
-                   SELECT f.was -> 'patterns' FROM jsonb_array_elements(former_types) WITH ORDINALITY AS f(was, place)
-                    WHERE (f.was -> 'until')::numeric > extract(epoch FROM moment) ORDER BY f.place LIMIT 1)) AS p(pattern)
-         WHERE event_type LIKE p.pattern AND (event_type NOT LIKE 'fencepost.%' OR p.pattern LIKE 'fencepost.%'));
+    RETURN fencepost_takes_type(
+        ARRAY(SELECT jsonb_array_elements_text((
+                  SELECT f.was -> 'patterns' FROM jsonb_array_elements(former_types) WITH ORDINALITY AS f(was, place)
+                   WHERE (f.was -> 'until')::numeric > extract(epoch FROM moment) ORDER BY f.place LIMIT 1))),
+        event_type);
 END $$;
 
 

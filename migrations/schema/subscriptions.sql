@@ -11,6 +11,7 @@
 --   import_ids           its ids in the sender that it was imported from; empty if it had none there
 --   former_signatures    the signature's settings under each scheme that it has left
 --   keeps_bodies         it has had a transformation, whose stored bodies retries still send
+--   version              raised once by each transaction that changes it, which changed_in names
 --   config_version       raised by every change to what is sent
 CREATE TABLE webhook_subscriptions (
     id uuid NOT NULL,
@@ -80,6 +81,7 @@ CREATE TABLE webhook_subscriptions (
     managed boolean DEFAULT false NOT NULL,
     customer_max_in_flight integer,
     customer_rate_limit_per_second double precision,
+    changed_in text,
     CONSTRAINT customer_limit_is_positive CHECK ((customer_max_in_flight > 0)),
     CONSTRAINT customer_rate_is_positive CHECK ((customer_rate_limit_per_second > (0)::double precision)),
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
@@ -101,6 +103,7 @@ CREATE INDEX webhook_subscriptions_by_prefix ON webhook_subscriptions USING btre
 CREATE INDEX webhook_subscriptions_certified ON webhook_subscriptions USING btree (certificate_expires_at) WHERE ((certificate_expires_at IS NOT NULL) AND (removed_at IS NULL));
 CREATE INDEX webhook_subscriptions_exact ON webhook_subscriptions USING gin (event_type_patterns) WITH (fastupdate=off) WHERE (removed_at IS NULL);
 CREATE INDEX webhook_subscriptions_filtered ON webhook_subscriptions USING btree (COALESCE(tenant, ''::text)) WHERE ((filter IS NOT NULL) AND (removed_at IS NULL));
+CREATE INDEX webhook_subscriptions_of_app ON webhook_subscriptions USING btree (id) WHERE fencepost_names_app_events(event_types);
 CREATE INDEX webhook_subscriptions_of_tenant ON webhook_subscriptions USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_subscriptions_paused ON webhook_subscriptions USING btree (name, id) WHERE ((state = 'paused'::text) AND (removed_at IS NULL));
 CREATE INDEX webhook_subscriptions_retyped ON webhook_subscriptions USING btree (types_since) WHERE ((types_since IS NOT NULL) AND (tenant_patterns IS NULL));
@@ -111,8 +114,11 @@ CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_
 CREATE TRIGGER webhook_subscriptions_off BEFORE UPDATE OF state, off_at, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_off();
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (fencepost_tenant() IS NOT NULL))) EXECUTE FUNCTION webhook_refuse_redirect();
 CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
+CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_added AFTER INSERT ON webhook_subscriptions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION webhook_tell_of_endpoint();
+CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_changed AFTER UPDATE ON webhook_subscriptions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN ((new.version <> old.version)) EXECUTE FUNCTION webhook_tell_of_endpoint();
 CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
 CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, tenant_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
+CREATE TRIGGER webhook_subscriptions_version BEFORE INSERT OR UPDATE ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_version();
 CREATE TRIGGER webhook_subscriptions_was_off BEFORE UPDATE OF state, off_at, event_types ON webhook_subscriptions FOR EACH ROW WHEN (((new.off_at IS DISTINCT FROM old.off_at) OR ((new.off_at IS NOT NULL) AND (new.event_types <> old.event_types)))) EXECUTE FUNCTION webhook_keep_off_periods();
 GRANT SELECT ON TABLE webhook_subscriptions TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_subscriptions TO fencepost_dashboard;

@@ -57,7 +57,7 @@ def test_holes_are_filled_from_the_file_the_conditions_and_constants(tmp_path):
     file = tmp_path / "example.sql"
     file.write_text(
         "-- name: find\nSELECT '{}' WHERE {differs({column}, e.b)} AND {left} LIMIT {most}\n"
-        "-- name: differs(a, b)\n-- Why.\n{a} <> {b} AND {is_own_type({b})}\n"
+        "-- name: differs(a, b)\n-- Why.\n{a} <> {b} AND {is_reserved_type({b})}\n"
         "-- name: column\ne.a\n"
         "-- name: wrong\n{differs(e.a)}\n"
     )

@@ -30,7 +30,7 @@ SELECT *, %(cap)s::integer AS mismatches_cap FROM (
    (SELECT name, '', '', 'off', false, NULL, false, NULL, '', false, false, last_published_at, 0
       FROM webhook_published_types p
      WHERE (%(name)s::text IS NULL OR name = %(name)s)
-       AND NOT {is_own_type(name)} AND NOT EXISTS (SELECT FROM webhook_event_types t WHERE t.name = p.name)
+       AND NOT {is_reserved_type(name)} AND NOT EXISTS (SELECT FROM webhook_event_types t WHERE t.name = p.name)
      ORDER BY last_published_at DESC LIMIT %(maximum)s)
 ) e
  ORDER BY NOT described, "group" = '', "group", name

@@ -23,6 +23,7 @@ from fencepost.store.rows import fetch_value
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_custom_headers
+from fencepost.subscriptions.spec import SubscriptionChange
 from fencepost.subscriptions.urls import ValidatedUrl
 from fencepost.text import escape_to_one_line
 
@@ -190,6 +191,23 @@ def read_subscription_secrets(
         oauth2=unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
         client_certificate=unseal_client_certificate(keyring, id_, pem) if pem else None,
     )
+
+
+def without_unchanged_values(
+    conn: Connection[Any], keyring: Keyring, id_: UUID, change: SubscriptionChange
+) -> SubscriptionChange:
+    """Leave out the values that are stored already. Sealed again, they would count as a change."""
+    ((url, headers, oauth2, pem),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
+    with suppress(KeyUnavailableError, UndecryptableError):
+        if change.endpoint and change.endpoint.url == unseal_url(keyring, id_, url):
+            change = replace(change, endpoint=None)
+        if headers and change.headers == unseal_headers(keyring, id_, headers):
+            change = replace(change, headers=None)
+        if oauth2 and change.oauth2 == unseal_oauth2(keyring, id_, oauth2):
+            change = replace(change, oauth2=...)
+        if pem and change.client_certificate == unseal_client_certificate(keyring, id_, pem):
+            change = replace(change, client_certificate=...)
+    return change
 
 
 def seal_signing_secret(keyring: Keyring, id_: UUID, secret_id: UUID, text: str) -> bytes:

@@ -306,14 +306,19 @@ def update_subscription(
         headers = secrets.restore_masked_headers(conn, endpoint_keyring, subscription_id, headers)
     if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values:
         oauth2 = secrets.restore_masked_oauth2(conn, endpoint_keyring, subscription_id, oauth2)
+    new = replace(change, headers=headers, oauth2=oauth2)
+    if changes_sealed_value:
+        new = secrets.without_unchanged_values(conn, endpoint_keyring, subscription_id, new)
     params = {
         "id": subscription_id,
         "former_signatures": _updated_former_signatures(previous, scheme),
         **_options_as_sql_params(change.terms),
-        **secrets.seal_url(endpoint_keyring, subscription_id, change.endpoint),
-        **secrets.seal_headers(endpoint_keyring, subscription_id, headers),
-        **secrets.seal_oauth2(endpoint_keyring, subscription_id, oauth2),
-        **secrets.seal_client_certificate(endpoint_keyring, subscription_id, certificate),
+        **secrets.seal_url(endpoint_keyring, subscription_id, new.endpoint),
+        **secrets.seal_headers(endpoint_keyring, subscription_id, new.headers),
+        **secrets.seal_oauth2(endpoint_keyring, subscription_id, new.oauth2),
+        **secrets.seal_client_certificate(
+            endpoint_keyring, subscription_id, new.client_certificate
+        ),
     }
     has_new_metadata = change.terms.metadata != previous.metadata
     statement = _with_written_options(_SQL.update_subscription, has_metadata=has_new_metadata)
@@ -342,6 +347,7 @@ def _changed_fields_for_audit(
     after = asdict(updated)
     changed = {name: after[name] for name in after if after[name] != before[name]}
     changed.pop("former_signatures", None)
+    changed.pop("version", None)
     if "metadata" in changed:
         changed["metadata"] = "changed"  # the log outlives a tenant, whose removal erases this
     if change.headers is not None:
@@ -576,6 +582,7 @@ def rotate_signing_secret(
     if len(replaced) == 1 and next(iter(valid.values())) == secret:
         if not overlap and len(valid) > 1:
             revoke_old_secrets(conn, sub.id, actor=actor)
+            sub = get_subscription(conn, sub.id)
         return sub, signing.derive_verification_key(secret, scheme)
     params = {
         "id": subscription_id,
@@ -587,7 +594,7 @@ def rotate_signing_secret(
         "overlap": overlap,
         "replaced": replaced,
     }
-    conn.execute(_SQL.rotate_signing_secret, params)
+    sub = replace(sub, version=fetch_value(conn, _SQL.rotate_signing_secret, params))
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, signing.derive_verification_key(secret, scheme)
 

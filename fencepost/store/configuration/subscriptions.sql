@@ -6,7 +6,7 @@
 -- name: subscription_columns
 id, {option_columns}, endpoint_origin, endpoint_masked, header_names, state,
 fencepost_pause_reason(id, paused_reason) AS paused_reason,
-created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at,
+created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at, version,
 CASE WHEN state = 'paused' OR removed_at IS NOT NULL THEN stop_cause END AS stop_cause
 
 -- name: generate_ids
@@ -196,9 +196,10 @@ added AS (
     SELECT %(secret_id)s, %(id)s, %(secret_sealed)s, %(public_key)s, t.now FROM t
 )
 UPDATE webhook_subscriptions
-   SET config_version = config_version + 1, updated_at = t.now
+   SET config_version = config_version + 1, version = version + 1, updated_at = t.now
   FROM t
  WHERE id = %(id)s
+RETURNING version
 
 -- name: revoke_old_secrets
 -- Expire the old signing secrets now. Raising config_version makes workers reload the secrets with their next batch.
@@ -212,7 +213,7 @@ ended AS (
     RETURNING k.id
 )
 UPDATE webhook_subscriptions
-   SET config_version = config_version + 1, updated_at = t.now
+   SET config_version = config_version + 1, version = version + (SELECT count(*) FROM ended), updated_at = t.now
   FROM t
  WHERE id = %(id)s
 RETURNING (SELECT count(*) FROM ended) AS ended

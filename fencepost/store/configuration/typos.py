@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.events import is_own_type
+from fencepost.events import is_reserved_type
 from fencepost.store.configuration.event_types import list_entries_counted_up_to
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column
@@ -28,7 +28,9 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
     checked_patterns = [
         pattern
         for pattern in patterns
-        if pattern != "*" and not is_own_type(pattern) and not pattern.startswith(_RENAMED_NOTICES)
+        if pattern != "*"
+        and not is_reserved_type(pattern)
+        and not pattern.startswith(_RENAMED_NOTICES)
     ]
     # A connection that is bound to a tenant sees only the event types that were added to the
     # catalogue, not those that were merely published.

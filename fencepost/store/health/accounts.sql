@@ -212,7 +212,7 @@ CROSS JOIN jsonb_to_recordset(s.off_periods)
 -- Whether event e matches these event type patterns. An event that is addressed to the subscription needs no pattern.
 CASE WHEN e.only_subscription_id IS NOT NULL
      THEN e.only_subscription_id = %(passed_by)s AND NOT fencepost_is_test(e.event_type)
-     WHEN {is_own_type(e.event_type)} THEN fencepost_takes_type((SELECT {patterns}), e.event_type)
+     WHEN {is_reserved_type(e.event_type)} THEN fencepost_takes_type((SELECT {patterns}), e.event_type)
      ELSE e.event_type LIKE ANY ((SELECT {patterns})::text[]) END
 
 -- name: subscription_column(name)
@@ -339,7 +339,7 @@ s AS MATERIALIZED (
 oldest AS (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s)
 SELECT count(*) = %(maximum)s
        OR bool_or((s.tenant = '*' OR s.tenant IS NOT DISTINCT FROM o.tenant)
-                  AND (SELECT coalesce(e.only_subscription_id = s.id, e.event_type LIKE ANY (s.patterns))
+                  AND (SELECT coalesce(e.only_subscription_id = s.id, fencepost_takes_type(s.patterns, e.event_type))
                          FROM webhook_events e WHERE e.id = o.event_id AND NOT {is_own_type(e.event_type)}))
   FROM s JOIN oldest o ON o.created_at < s.until
 

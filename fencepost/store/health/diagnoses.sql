@@ -125,7 +125,7 @@ awaited AS MATERIALIZED (
     SELECT s.id, min(u.since) AS since, u.refusal
       FROM unfanned u
       JOIN subs s ON coalesce(s.tenant, '') = u.whose
-     WHERE coalesce(s.id = u.only_subscription_id, u.event_type LIKE ANY (s.patterns))
+     WHERE coalesce(s.id = u.only_subscription_id, fencepost_takes_type(s.patterns, u.event_type))
      GROUP BY s.id, u.refusal
 ),
 obstacles AS MATERIALIZED (SELECT o.reason, o.message FROM webhook_obstacles o),

@@ -34,7 +34,7 @@ e.id <= %(max_id)s
   WHERE d.event_id = e.id AND (%(tenant)s::text IS NULL OR d.tenant = %(tenant)s) LIMIT 1) IS NULL
 
 -- name: is_not_own
-NOT {is_own_type(e.event_type)}
+NOT {is_reserved_type(e.event_type)}
 
 -- name: was_missed
 ({has_passed_by}
@@ -106,7 +106,7 @@ SELECT e.id,
        AS e(id, tenant, event_type, created_at)
  CROSS JOIN LATERAL (
        SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY (s.tenant_patterns)) AS wants_it,
-              bool_or(CASE WHEN s.was_off THEN e.event_type LIKE ANY (fencepost_patterns(s.event_types)) END) AS was_off
+              bool_or(CASE WHEN s.was_off THEN fencepost_takes_type(fencepost_patterns(s.event_types), e.event_type) END) AS was_off
          FROM (SELECT s.tenant, s.tenant_patterns, s.event_types,
                       coalesce((SELECT f.was -> 'patterns' ? '(off)'
                                   FROM jsonb_array_elements(s.former_types) WITH ORDINALITY AS f(was, place)

@@ -17,7 +17,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import TEST_EVENT_TYPE_PREFIX, glob_to_sql_like, is_own_type
+from fencepost.events import TEST_EVENT_TYPE_PREFIX, glob_to_sql_like
 from fencepost.models import Subscription
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
@@ -153,6 +153,5 @@ def _event_filter_params(
         "sub": sub and sub.id,
         "tenant": sub.tenant if sub else tenant,
         "patterns": patterns,
-        "own_patterns": [pattern for pattern in patterns if is_own_type(pattern)],
         "asked": requested_patterns,
     }

@@ -18,8 +18,7 @@ SELECT webhook_listen(%(upto)s::bigint, %(xmax)s::bigint);
     (%(tenant)s::text IS NOT DISTINCT FROM '*' OR e.tenant IS NOT DISTINCT FROM %(tenant)s::text)
 AND CASE WHEN e.only_subscription_id IS NOT NULL
          THEN e.only_subscription_id = coalesce(%(sub)s::uuid, e.only_subscription_id)
-         WHEN {is_own_type(e.event_type)} THEN e.event_type LIKE ANY (%(own_patterns)s::text[])
-         ELSE e.event_type LIKE ANY (%(patterns)s::text[]) END
+         ELSE fencepost_takes_type(%(patterns)s::text[], e.event_type) END
 AND (e.event_type LIKE ANY (%(asked)s::text[])
      OR replace(e.event_type, %(test_prefix)s, '') LIKE ANY (%(asked)s::text[]))
 AND (%(sub)s::uuid IS NULL OR e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[]))

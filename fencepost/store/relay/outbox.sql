@@ -150,6 +150,6 @@ SELECT count(*), ((SELECT max(id) FROM {table}) - min(o.id) + 1)::bigint,
 -- name: count_unsent
 -- The bounds are ages, since the source's clock may differ from ours.
 SELECT count(*) FROM {table}
- WHERE {is_unrelayed} AND event_type LIKE ANY (%(patterns)s::text[]) AND NOT {is_own_type(event_type)}
+ WHERE {is_unrelayed} AND event_type LIKE ANY (%(patterns)s::text[]) AND NOT {is_reserved_type(event_type)}
    AND CASE WHEN {has_valid_published_at} THEN published_at ELSE now() END >= now() - make_interval(secs => %(oldest)s)
    AND CASE WHEN {has_valid_published_at} THEN published_at ELSE now() END < now() - make_interval(secs => %(newest)s)

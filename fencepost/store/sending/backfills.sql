@@ -27,7 +27,8 @@ SELECT e.id
   FROM webhook_backfill_events e
  WHERE {range_condition} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
    AND e.created_at BETWEEN %(since)s AND %(until)s
-   AND e.event_type LIKE ANY (%(drafted_patterns)s::text[]) AND e.event_type LIKE ANY (%(patterns)s::text[])
+   AND fencepost_takes_type(%(drafted_patterns)s::text[], e.event_type)
+   AND fencepost_takes_type(%(patterns)s::text[], e.event_type)
    AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[]) AND {is_not_retracted}
 
 -- name: passed_by_events_query

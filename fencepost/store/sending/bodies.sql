@@ -49,9 +49,7 @@ SELECT *
           FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {tenant_condition} ORDER BY e.id DESC LIMIT %(searched)s) e
                  WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {no_tenant_condition}
                    AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
-                   AND EXISTS (SELECT FROM unnest(%(patterns)s::text[]) AS p(pattern)
-                                WHERE e.event_type LIKE p.pattern
-                                  AND (NOT {is_own_type(e.event_type)} OR {is_own_type(p.pattern)}))
+                   AND fencepost_takes_type(%(patterns)s::text[], e.event_type)
                 OFFSET 0) e
          CROSS JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = e.id OFFSET 0) p
          WHERE p.sealed IS NOT NULL   -- a tenant's view blanks a payload that is withheld

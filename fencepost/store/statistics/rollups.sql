@@ -497,6 +497,6 @@ advanced AS (
      WHERE s.lag = p.lag
 )
 INSERT INTO webhook_published_types AS t (name, last_published_at)
-SELECT s.event_type, max(s.at) FROM seen s WHERE NOT {is_own_type(s.event_type)} GROUP BY s.event_type
+SELECT s.event_type, max(s.at) FROM seen s WHERE NOT {is_reserved_type(s.event_type)} GROUP BY s.event_type
     ON CONFLICT (name) DO UPDATE SET last_published_at = excluded.last_published_at
  WHERE excluded.last_published_at > t.last_published_at

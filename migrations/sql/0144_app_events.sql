@@ -1,0 +1,200 @@
+ALTER TABLE webhook_subscriptions ADD COLUMN changed_in text;
+
+CREATE OR REPLACE FUNCTION fencepost_takes_type(patterns text[], event_type text) RETURNS boolean
+    LANGUAGE plpgsql IMMUTABLE COST 10 PARALLEL SAFE
+    AS $$
+BEGIN
+    IF event_type LIKE 'fencepost.%' THEN
+        RETURN EXISTS (
+            SELECT FROM unnest(patterns) AS p(pattern)
+             WHERE event_type LIKE p.pattern
+               AND p.pattern LIKE CASE WHEN event_type LIKE 'fencepost.app.%' THEN 'fencepost.app.%' ELSE 'fencepost.%' END);
+    END IF;
+    RETURN event_type LIKE ANY (patterns);
+END $$;
+
+CREATE OR REPLACE FUNCTION fencepost_took_type(former_types jsonb, moment timestamptz, event_type text) RETURNS boolean
+    LANGUAGE plpgsql STABLE COST 10 PARALLEL SAFE
+    AS $$
+BEGIN
+    RETURN fencepost_takes_type(
+        ARRAY(SELECT jsonb_array_elements_text((
+                  SELECT f.was -> 'patterns' FROM jsonb_array_elements(former_types) WITH ORDINALITY AS f(was, place)
+                   WHERE (f.was -> 'until')::numeric > extract(epoch FROM moment) ORDER BY f.place LIMIT 1))),
+        event_type);
+END $$;
+
+CREATE OR REPLACE VIEW webhook_backfill_events AS
+SELECT e.id, e.event_type, e.tenant, e.created_at
+  FROM webhook_events e
+ WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL
+   AND (e.event_type NOT LIKE 'fencepost.%' OR e.event_type LIKE 'fencepost.app.%')
+   AND NOT EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id)
+   AND NOT EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = e.id)
+   AND NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = e.id)
+   AND NOT EXISTS (SELECT FROM webhook_tenants t WHERE t.id = e.tenant AND t.removed_at IS NOT NULL)
+   AND CASE WHEN e.created_at <@ (SELECT range_agg(tstzrange(r.since, r.until)) FROM webhook_discard_rules r)
+            THEN (SELECT true FROM webhook_discarded_events x WHERE x.event_id = e.id LIMIT 1) END IS NOT TRUE;
+
+CREATE FUNCTION fencepost_names_app_events(event_types text[]) RETURNS boolean
+    LANGUAGE sql IMMUTABLE PARALLEL RESTRICTED
+    AS $$ SELECT EXISTS (SELECT FROM unnest(event_types) AS t(glob) WHERE t.glob LIKE 'fencepost.app.%') $$;
+
+-- For webhook_has_app_subscriber. With removed_at in its query, stale statistics could make a larger index win.
+CREATE INDEX webhook_subscriptions_of_app ON webhook_subscriptions (id) WHERE fencepost_names_app_events(event_types);
+
+CREATE FUNCTION webhook_has_app_subscriber(event_type text) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    -- One that is off counts too, so that it can be sent what passed it by.
+    RETURN (SELECT bool_or(s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
+                           AND fencepost_takes_type(fencepost_patterns(s.event_types), event_type))
+              FROM webhook_subscriptions s WHERE fencepost_names_app_events(s.event_types)) IS TRUE;
+END $$;
+
+CREATE FUNCTION fencepost_settings_of(s webhook_subscriptions) RETURNS jsonb
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+    -- A sealed value ends in its authentication tag, which stays the same when the keys are rotated.
+    s.endpoint_sealed := substr(s.endpoint_sealed, length(s.endpoint_sealed) - 15);
+    s.headers_sealed := substr(s.headers_sealed, length(s.headers_sealed) - 15);
+    s.oauth2_sealed := substr(s.oauth2_sealed, length(s.oauth2_sealed) - 15);
+    s.certificate_sealed := substr(s.certificate_sealed, length(s.certificate_sealed) - 15);
+    RETURN to_jsonb(s) - '{changed_in, config_version, created_at, updated_at, paused_at, resumed_at, tenant_since, types_since,
+                           event_type_patterns, tenant_patterns, former_types, former_signatures, off_periods, import_ids,
+                           keeps_bodies}'::text[];
+END $$;
+
+CREATE FUNCTION webhook_keep_version() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path FROM CURRENT
+    AS $$
+DECLARE
+    -- With its time, because transaction ids repeat after a restore.
+    this_transaction CONSTANT text := pg_current_xact_id() || ' ' || extract(epoch FROM transaction_timestamp());
+BEGIN
+    IF TG_OP = 'INSERT' THEN
+        NEW.changed_in := this_transaction;
+    ELSIF OLD.removed_at IS NOT NULL OR OLD.changed_in = this_transaction THEN
+        NEW.version := OLD.version;
+    ELSIF fencepost_settings_of(NEW) <> fencepost_settings_of(OLD) THEN
+        NEW.version := OLD.version + 1;
+        NEW.changed_in := this_transaction;
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- Triggers run in the order of their names, so this one sees what the others have set.
+CREATE TRIGGER webhook_subscriptions_version BEFORE INSERT OR UPDATE ON webhook_subscriptions
+    FOR EACH ROW EXECUTE FUNCTION webhook_keep_version();
+
+CREATE FUNCTION webhook_note_actor() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM pg_catalog.set_config('fencepost.actor', NEW.actor, true);
+    RETURN NULL;
+END $$;
+
+CREATE TRIGGER webhook_operator_actions_actor AFTER INSERT ON webhook_operator_actions
+    FOR EACH ROW EXECUTE FUNCTION webhook_note_actor();
+
+CREATE FUNCTION webhook_publish_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    moment CONSTANT timestamptz := fencepost_now();
+    new_id CONSTANT uuid := fencepost_uuid7(moment);
+    state CONSTANT text := CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END;
+    body bytea;
+BEGIN
+    body := convert_to((more || jsonb_build_object(
+        'type', event_type,
+        'tenant', s.tenant,
+        'actor', actor,
+        'timestamp', to_char(moment AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
+        'endpoint', jsonb_build_object(
+            'id', s.id, 'version', s.version, 'name', s.name, 'url', s.endpoint_masked, 'state', state,
+            'event_types', s.event_types, 'managed', s.managed, 'metadata', s.metadata)))::text, 'UTF8');
+    INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at)
+    VALUES (new_id, event_type, 'application/json', octet_length(body), 'fencepost', 'fan-out', moment);
+    INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, body, moment);
+END $$;
+
+CREATE FUNCTION webhook_tell_of_endpoint() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path FROM CURRENT
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    subscribers CONSTANT bigint := hashtextextended('webhook_app_subscribers', 0);
+    endpoint webhook_subscriptions;
+    event_type text;
+BEGIN
+    -- A change either commits before a new subscriber does, and so is in its first listing, or sees that subscriber.
+    -- The lock is a transaction's last, and is never upgraded, so it cannot deadlock.
+    IF (SELECT bool_or(s.changed_in = NEW.changed_in) FROM webhook_subscriptions s
+         WHERE fencepost_names_app_events(s.event_types)) THEN
+        PERFORM pg_advisory_xact_lock(subscribers);
+    ELSE
+        PERFORM pg_advisory_xact_lock_shared(subscribers);
+    END IF;
+    SELECT * INTO endpoint FROM webhook_subscriptions s WHERE s.id = NEW.id;
+    event_type := 'fencepost.app.endpoint.' || CASE WHEN endpoint.removed_at IS NOT NULL THEN 'removed'
+                                                    WHEN TG_OP = 'INSERT' THEN 'added' ELSE 'changed' END;
+    IF FOUND AND webhook_has_app_subscriber(event_type) THEN
+        PERFORM webhook_publish_app_event(
+            event_type, coalesce(nullif(current_setting('fencepost.actor', true), ''), 'sql ' || session_user), endpoint, '{}');
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- These run at the commit, when the endpoint has its final state and the audit log its entry.
+CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_added AFTER INSERT ON webhook_subscriptions
+    DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION webhook_tell_of_endpoint();
+CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_changed AFTER UPDATE ON webhook_subscriptions
+    DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.version <> OLD.version) EXECUTE FUNCTION webhook_tell_of_endpoint();
+
+CREATE FUNCTION webhook_tell_of_dead_letter() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path FROM CURRENT
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    event_type CONSTANT text := 'fencepost.app.delivery.dead_lettered';
+    endpoint webhook_subscriptions;
+BEGIN
+    -- Own events without a tenant are alerts and these events. Telling of their deaths could go on for ever.
+    IF NOT webhook_has_app_subscriber(event_type) OR NEW.event_type LIKE 'fencepost.%' AND NEW.tenant IS NULL THEN
+        RETURN NULL;
+    END IF;
+    -- This transaction may have gone on to discard it.
+    IF (SELECT d.discarded_at IS NULL FROM webhook_deliveries d WHERE d.id = NEW.id) IS NOT TRUE THEN
+        RETURN NULL;
+    END IF;
+    SELECT * INTO endpoint FROM webhook_subscriptions s WHERE s.id = NEW.subscription_id;
+    -- Its tenant was removed, and the erasure is about to discard it.
+    IF endpoint.endpoint_masked = '(erased)' THEN
+        RETURN NULL;
+    END IF;
+    PERFORM webhook_publish_app_event(
+        event_type,
+        coalesce('worker ' || OLD.worker_id, nullif(current_setting('fencepost.actor', true), ''), 'worker'),
+        endpoint,
+        jsonb_build_object('delivery', jsonb_build_object(
+            'id', NEW.id, 'event_id', NEW.event_id, 'event_type', NEW.event_type,
+            'reason', NEW.dead_reason, 'status', NEW.last_status)));
+    RETURN NULL;
+END $$;
+
+-- Only a statement that sets dead_at evaluates the condition, which claims and plain successes do not.
+-- A stopped replay puts a dead letter back with its former updated_at. That is no new death.
+CREATE CONSTRAINT TRIGGER webhook_deliveries_tell_dead AFTER UPDATE OF dead_at ON webhook_deliveries
+    DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+    WHEN (NEW.dead_at IS NOT NULL AND OLD.dead_at IS NULL AND NEW.discarded_at IS NULL
+          AND (OLD.worker_id IS NOT NULL OR NEW.dead_reason = 'replay_stopped' AND NEW.updated_at >= OLD.updated_at))
+    EXECUTE FUNCTION webhook_tell_of_dead_letter();
