@@ -27,5 +27,6 @@ def upgrade() -> None:
     execute_in_views("0144_customer_views.sql")
     execute_sql("0144_plans.sql", "0144_customer_limits.sql")
     execute_in_views("0144_plan_views.sql")
+    execute_in_views("0144_outcome_views.sql")
     execute_sql("0144_managed.sql")
     execute_sql("0144_app_events.sql")

@@ -15,6 +15,8 @@ Clocks play no part: a row that commits an hour late is still added to its own m
 transaction delays nothing else. A row's contribution depends only on itself and its predecessor,
 which is immutable and committed first, so it does not matter which run counts it.
 
+Outcomes are counted by a second statement, from the rows between their own progress and this one.
+
 Call the functions that write in the READ COMMITTED transaction of ``try_lock_rollups``.
 """
 
@@ -45,6 +47,7 @@ from fencepost.stats.histograms import (
     LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
 )
+from fencepost.stats.outcomes import STATISTICS_OUTLAST_DELIVERIES_BY, first_kept_day
 from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_column, fetch_one, fetch_value
@@ -77,6 +80,7 @@ class RollupProgress:
         whole_day: the next complete day to sum, if any.
         has_whole_half: a half hour is complete and has not been summed.
         is_restored: this record was restored from a cluster with higher transaction ids.
+        are_outcomes_behind: an earlier release has counted rows, but not their outcomes.
     """
 
     upto: int
@@ -89,6 +93,7 @@ class RollupProgress:
     whole_day: datetime | None
     has_whole_half: bool = False
     is_restored: bool = False
+    are_outcomes_behind: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +141,10 @@ def roll_up_new_trail_rows(
     # Force index scans. Planner statistics are stale during a backlog, and a plan made for an empty
     # trail would scan the whole table.
     conn.execute(_SQL.force_index_scans_and_hash_joins)
+    if progress.are_outcomes_behind:
+        stop = fetch_value(conn, _SQL.read_outcomes_batch_end_xid, {"rows": rows})
+        conn.execute(_SQL.count_outcomes, {"stop": stop}, prepare=False)
+        return RollupBatchResult(0, is_caught_up=False)
     conn.execute(
         _SQL.record_published_event_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False
     )
@@ -155,6 +164,8 @@ def roll_up_new_trail_rows(
     )
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
+    stop = _MAX_XID if progress.is_restored else None
+    conn.execute(_SQL.count_outcomes, {"stop": stop}, prepare=False)
     if progress.is_restored:
         conn.execute(
             _SQL.restart_after_restore,
@@ -168,7 +179,8 @@ def roll_up_new_trail_rows(
 def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: timedelta) -> bool:
     """Compact a batch of minute rollups into hourly ones, and return whether that is finished.
 
-    After the last batch, hourly rollups that are older than ``keep`` are deleted.
+    After the last batch, hourly rollups that are older than ``keep`` are deleted, and so are the
+    counts of outcomes that have expired.
     """
     conn.execute(_SQL.force_index_scans_and_hash_joins)
     params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
@@ -177,9 +189,17 @@ def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: t
     )
     if compacted_count == COMPACTION_BATCH_SIZE:
         return False
-    params = {"before": before - keep, "batch": EXPIRED_ROLLUPS_PER_BATCH}
-    if fetch_value(conn, _fill_rollup_sql_template("delete_expired_rollups"), params):
-        return False
+    params = {
+        "before": before - keep,
+        "deliveries_before": before - keep + STATISTICS_OUTLAST_DELIVERIES_BY,
+        "minutes_before": before,
+        "days_before": first_kept_day(before),
+        "batch": EXPIRED_ROLLUPS_PER_BATCH,
+    }
+    conn.execute(_fill_rollup_sql_template("mark_hours_expired"), params)
+    for name in ("delete_expired_rollups", "delete_expired_outcomes"):
+        if fetch_value(conn, _fill_rollup_sql_template(name), params):
+            return False
     conn.execute(_SQL.mark_minutes_compacted, {"upto": before})
     return True
 

@@ -11,7 +11,7 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ou
 
 -- name: read_rollup_progress
 -- noted_in is the row's xmin, extended from its 32 bits to a full transaction id.
-SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest,
+SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, p.outcomes_upto < p.upto AS are_outcomes_behind,
        n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
        CASE WHEN e.edge > p.folded_upto THEN e.edge END AS fold_before,
        CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day,
@@ -40,7 +40,7 @@ SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
 -- New ids will repeat those of restored rows,
 -- so advance begun_at, the time before which no row is counted, to keep the restored rows from counting twice.
 UPDATE webhook_rollup_progress p
-   SET upto = %(noted_in)s, pending = '{}',
+   SET upto = %(noted_in)s, pending = '{}', outcomes_upto = %(noted_in)s, outcomes_pending = '{}',
        begun_at = greatest(p.begun_at, %(ran_at)s, (
            SELECT max(a.created_at) + interval '1 microsecond' FROM webhook_delivery_attempts a
             WHERE a.written_in >= %(upto)s OR a.written_in = ANY (%(pending)s::bigint[])))
@@ -279,6 +279,33 @@ progress AS (
 )
 SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM touched) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
 
+-- name: count_outcomes
+-- Count the outcomes in the trail rows that the rollups have counted since the last call, up to a transaction id.
+WITH
+p AS MATERIALIZED (
+    SELECT p.outcomes_upto, p.outcomes_pending, p.pending, p.begun_at, coalesce(%(stop)s::bigint, p.upto) AS stop
+      FROM webhook_rollup_progress p
+),
+progress AS (
+    UPDATE webhook_rollup_progress
+       SET outcomes_upto = p.stop, outcomes_pending = ARRAY(SELECT x FROM unnest(p.pending) AS x WHERE x < p.stop)
+      FROM p
+     WHERE (p.outcomes_upto, p.outcomes_pending) <> (p.stop, p.pending)
+)
+SELECT webhook_count_outcomes(array_agg(a.delivery_id), array_agg(a.seq), array_agg(a.state))
+  FROM p
+ CROSS JOIN LATERAL (
+       SELECT a.delivery_id, a.seq, a.state, a.created_at, a.written_in FROM webhook_delivery_attempts a
+        WHERE (a.written_in >= p.outcomes_upto AND a.written_in < p.stop OR a.written_in = ANY (p.outcomes_pending))
+          AND (a.seq = 1 OR a.state IN ('DELIVERED', 'DLQ'))
+       OFFSET 0) a
+ WHERE a.written_in <> ALL (p.pending) AND a.created_at >= p.begun_at
+HAVING count(*) > 0
+
+-- name: read_outcomes_batch_end_xid
+SELECT least(r.upto, {batch_end_xid})
+  FROM webhook_rollup_progress r CROSS JOIN LATERAL (SELECT r.outcomes_upto AS upto) p
+
 -- name: histogram_cell_number
 g.measure * {width}
 + least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
@@ -469,6 +496,32 @@ gone AS (
      WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes = 30 AND r.starts_at < (SELECT folded_upto FROM due)
 )
 UPDATE webhook_rollup_progress SET halves_upto = due.until FROM due RETURNING due.since, due.until
+
+-- name: mark_hours_expired
+-- Nothing has expired in a young installation. Deliveries expire a day before their statistics, and that counts too.
+UPDATE webhook_rollup_progress p SET expired_upto = %(before)s
+ WHERE p.expired_upto < %(before)s
+   AND (p.expired_upto > 'epoch' OR (
+        SELECT true FROM webhook_rollups r
+         WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes IN (1, 60) AND r.starts_at < %(deliveries_before)s
+         LIMIT 1))
+
+-- name: delete_expired_outcomes
+-- A row goes once its last slot has expired. Minutes stay an hour longer, for the readers that have just chosen them.
+WITH
+gone AS (
+    DELETE FROM webhook_outcomes WHERE ctid = ANY (ARRAY(
+        SELECT o.ctid
+          FROM webhook_rollup_progress p
+         CROSS JOIN LATERAL (VALUES (1, %(minutes_before)s - interval '1 hour'),
+                                    (60, greatest(date_trunc('day', p.expired_upto, 'UTC'), %(days_before)s)),
+                                    (1440, %(days_before)s)) AS l(minutes, before)
+         CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_outcomes o
+                              WHERE o.minutes = l.minutes AND o.starts_at < l.before OFFSET 0) o
+         LIMIT %(batch)s))
+    RETURNING true
+)
+SELECT count(*) = %(batch)s FROM gone
 
 -- name: mark_minutes_compacted
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s

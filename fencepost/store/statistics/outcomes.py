@@ -1,0 +1,192 @@
+"""Reads the counts of deliveries by outcome, which the rollups keep.
+
+Each reader takes any window, and reads ``KnownSince.counted_part_of`` it. Time that is not known
+adds nothing, so compare a window with ``read_known_since`` before its figures are shown.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, LiteralString, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection, sql
+
+from fencepost.stats.figures import (
+    DAY,
+    HOUR,
+    MINUTE,
+    TimeWindow,
+    round_down_to_period,
+    round_up_to_period,
+)
+from fencepost.stats.outcomes import (
+    STATISTICS_OUTLAST_DELIVERIES_BY,
+    KnownSince,
+    Outcomes,
+    TenantOutcomes,
+    WorsenedTenant,
+    first_kept_day,
+    start_of_month,
+)
+from fencepost.store.queries import (
+    encode_bigint_array,
+    encode_timestamp_array,
+    load_named_statements,
+)
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
+
+_SQL = load_named_statements("statistics/outcomes.sql")
+
+type TenantOrder = Literal["tenant", "deliveries", "success_rate", "failed"]
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_ROW_LENGTH_BY_SLOT_LENGTH: Final = {MINUTE: 10 * MINUTE, HOUR: DAY}
+
+
+class _SlotRange(NamedTuple):
+    """Some slots of the rows that start at one time."""
+
+    length: timedelta
+    starts_at: datetime
+    first: int
+    last: int
+
+
+def read_known_since(conn: Connection[Any]) -> KnownSince:
+    """Return from when each kind of figure is known."""
+    ((now, outcomes_since, expired_upto),) = conn.execute(_SQL.read_known_since)
+    now, statistics = now.astimezone(UTC), expired_upto.astimezone(UTC)
+    counts = max(outcomes_since.astimezone(UTC), first_kept_day(now))
+    deliveries = statistics + STATISTICS_OUTLAST_DELIVERIES_BY if statistics > _EPOCH else _EPOCH
+    return KnownSince(now, counts, statistics, deliveries)
+
+
+def read_outcomes(
+    conn: Connection[Any], window: TimeWindow, sub: UUID | None = None, *, tenant: str | None = None
+) -> Outcomes:
+    """Return the outcomes of a subscription, of a tenant, or of everything."""
+    return read_outcome_series(conn, [window], sub, tenant=tenant)[0]
+
+
+def read_outcome_series(
+    conn: Connection[Any],
+    windows: Sequence[TimeWindow],
+    sub: UUID | None = None,
+    *,
+    tenant: str | None = None,
+) -> list[Outcomes]:
+    """Return the outcomes in each window, such as ``Steps.windows``."""
+    if sub is None and tenant is not None:
+        return read_series_by_tenant(conn, windows, [tenant])[tenant]
+    sub = sub or ALL_SUBSCRIPTIONS_ID
+    return _read_series(conn, _SQL.read_series_by_subscription, windows, [sub], tenant)[sub]
+
+
+def read_outcomes_by_subscription(
+    conn: Connection[Any], window: TimeWindow, subs: Collection[UUID], *, tenant: str | None = None
+) -> dict[UUID, Outcomes]:
+    """Return the outcomes of each of the subscriptions, including idle and removed ones."""
+    series = _read_series(conn, _SQL.read_series_by_subscription, [window], subs, tenant)
+    return {sub: outcomes for sub, (outcomes,) in series.items()}
+
+
+def read_series_by_tenant(
+    conn: Connection[Any], windows: Sequence[TimeWindow], tenants: Collection[str]
+) -> dict[str, list[Outcomes]]:
+    """Return the outcomes of each of the tenants in each window."""
+    return _read_series(conn, _SQL.read_series_by_tenant, windows, tenants)
+
+
+def list_tenant_outcomes(
+    conn: Connection[Any],
+    window: TimeWindow,
+    *,
+    order: TenantOrder = "tenant",
+    is_descending: bool = False,
+    limit: int | None = None,
+    offset: int = 0,
+    text: str | None = None,
+) -> list[TenantOutcomes]:
+    """Return the tenants that are not removed, including idle ones, with their outcomes.
+
+    Those without a success rate come last in either direction. ``text`` is part of an id or a name.
+    """
+    query = sql.SQL(_SQL.list_tenant_outcomes).format(
+        order=sql.SQL(getattr(_SQL, f"{order}_order")),
+        direction=sql.SQL("DESC" if is_descending else "ASC"),
+    )
+    params = _slot_params(conn, [window]) | {"limit": limit, "offset": offset, "text": text}
+    rows = conn.execute(query, params, prepare=False, binary=True)
+    return [TenantOutcomes(tenant, name, Outcomes(*counts)) for tenant, name, *counts in rows]
+
+
+def list_worsened_tenants(
+    conn: Connection[Any], before: TimeWindow, after: TimeWindow, *, limit: int | None = None
+) -> list[WorsenedTenant]:
+    """Return the tenants of which more deliveries failed or are open, the greatest rise first."""
+    params = _slot_params(conn, [before, after]) | {"limit": limit}
+    rows = conn.execute(_SQL.list_worsened_tenants, params, prepare=False)
+    return [
+        WorsenedTenant(tenant, name, Outcomes(*earlier), Outcomes(*later))
+        for tenant, name, earlier, later in rows
+    ]
+
+
+def _read_series[KeyT](
+    conn: Connection[Any],
+    query: LiteralString,
+    windows: Sequence[TimeWindow],
+    keys: Collection[KeyT],
+    tenant: str | None = None,
+) -> dict[KeyT, list[Outcomes]]:
+    series = {key: [Outcomes()] * len(windows) for key in keys}
+    params = _slot_params(conn, windows) | {"keys": list(series), "tenant": tenant}
+    for key, step, *counts in conn.execute(query, params, binary=True):
+        series[key][step] = Outcomes(*counts)
+    return series
+
+
+def _slot_params(conn: Connection[Any], windows: Sequence[TimeWindow]) -> dict[str, Any]:
+    """Return the parameters that select the slots of each window."""
+    known = read_known_since(conn)
+    ranges: list[tuple[int, _SlotRange]] = []
+    read_upto = _EPOCH
+    for step, window in enumerate(windows):
+        part = known.counted_part_of(window)
+        # Where a slot reaches across the edge between two steps, it belongs to the first.
+        follows_on = step > 0 and windows[step - 1].until == window.since
+        since = max(part.since, read_upto) if follows_on else part.since
+        read_upto = part.until
+        if since >= part.until:
+            continue
+        until = round_up_to_period(part.until, MINUTE)
+        if until > known.now:  # the rest of today is empty, and a whole day takes fewer rows
+            until = read_upto = round_up_to_period(until, DAY)
+        ranges += [(step, each) for each in _split_into_slots(since, until)]
+    return {
+        "steps": encode_bigint_array(step for step, _ in ranges),
+        "minutes": encode_bigint_array(each.length // MINUTE for _, each in ranges),
+        "starts": encode_timestamp_array(each.starts_at for _, each in ranges),
+        "firsts": encode_bigint_array(each.first for _, each in ranges),
+        "lasts": encode_bigint_array(each.last for _, each in ranges),
+    }
+
+
+def _split_into_slots(since: datetime, until: datetime) -> Iterator[_SlotRange]:
+    """Cover whole minutes with the longest slots that fit."""
+    while since < until:
+        length = next(
+            each
+            for each in (DAY, HOUR, MINUTE)
+            if round_down_to_period(since, each) == since and since + each <= until
+        )
+        if length == DAY:
+            starts_at, ends_at = start_of_month(since), start_of_month(since, 1)
+        else:
+            starts_at = round_down_to_period(since, _ROW_LENGTH_BY_SLOT_LENGTH[length])
+            ends_at = starts_at + _ROW_LENGTH_BY_SLOT_LENGTH[length]
+        end = min(ends_at, round_down_to_period(until, length))
+        yield _SlotRange(
+            length, starts_at, (since - starts_at) // length, (end - starts_at) // length - 1
+        )
+        since = end

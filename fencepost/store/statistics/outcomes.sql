@@ -1,0 +1,79 @@
+-- The counts of deliveries by outcome. A row has running totals, so a range of its slots is one subtraction.
+
+-- name: read_known_since
+SELECT fencepost_now(), p.outcomes_since, p.expired_upto FROM webhook_rollup_progress p
+
+-- name: slot_ranges
+(SELECT n.step, n.minutes, n.starts_at, (n.first - 1)::smallint AS before, n.last::smallint
+   FROM unnest(%(steps)s::bigint[], %(minutes)s::bigint[], %(starts)s::timestamptz[],
+               %(firsts)s::bigint[], %(lasts)s::bigint[]) AS n(step, minutes, starts_at, first, last)
+ OFFSET 0) n
+
+-- name: rows_in_range(whose)
+LATERAL (SELECT o.tenant, o.totals, width_bucket(n.before, o.slots) AS before, width_bucket(n.last, o.slots) AS last
+           FROM webhook_outcomes o
+          WHERE o.minutes = n.minutes AND o.starts_at = n.starts_at AND {whose}
+         OFFSET 0) o
+
+-- name: sum_of(place)
+-- A sum can be negative for a moment, if a delivery's end is counted one batch before its beginning.
+greatest(0, sum(coalesce(o.totals[o.last][{place}], 0) - coalesce(o.totals[o.before][{place}], 0)))::bigint
+
+-- name: sums
+{sum_of(1)} AS arrived, {sum_of(2)} AS failed, {sum_of(3)} AS open
+
+-- name: read_series_by_tenant
+SELECT k.tenant, n.step, {sums}
+  FROM unnest(%(keys)s::text[]) AS k(tenant)
+ CROSS JOIN {slot_ranges}
+ CROSS JOIN {rows_in_range(o.tenant = k.tenant AND o.tenant <> '')}
+ GROUP BY k.tenant, n.step
+
+-- name: read_series_by_subscription
+-- A subscription that was given to a tenant has its earlier deliveries under no tenant.
+SELECT k.id, n.step, {sums}
+  FROM unnest(%(keys)s::uuid[]) AS k(id)
+ CROSS JOIN LATERAL (SELECT '' WHERE %(tenant)s::text IS NULL
+                     UNION ALL
+                     SELECT s.tenant FROM webhook_subscriptions s
+                      WHERE s.id = k.id AND s.tenant = coalesce(%(tenant)s, s.tenant)
+                     OFFSET 0) AS w(tenant)
+ CROSS JOIN {slot_ranges}
+ CROSS JOIN {rows_in_range(o.tenant = w.tenant AND o.subscription_id = k.id)}
+ GROUP BY k.id, n.step
+
+-- name: list_tenant_outcomes
+SELECT *
+  FROM (SELECT t.id, t.name, coalesce(c.arrived, 0) AS arrived, coalesce(c.failed, 0) AS failed, coalesce(c.open, 0) AS open
+          FROM webhook_tenants t
+          LEFT JOIN (SELECT o.tenant, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)} GROUP BY o.tenant) c
+                 ON c.tenant = t.id
+         WHERE t.removed_at IS NULL AND (%(text)s::text IS NULL OR {has_text_in_id_or_name})) t
+ ORDER BY {order} {direction} NULLS LAST, t.failed DESC, t.id
+ LIMIT %(limit)s OFFSET %(offset)s
+
+-- name: tenant_order
+t.id
+
+-- name: deliveries_order
+t.arrived + t.failed + t.open
+
+-- name: success_rate_order
+t.arrived::float8 / nullif(t.arrived + t.failed, 0)
+
+-- name: failed_order
+t.failed
+
+-- name: list_worsened_tenants
+SELECT t.id, t.name, coalesce(c.before, ARRAY[]::bigint[]), c.after
+  FROM (SELECT c.tenant,
+               max(ARRAY[c.arrived, c.failed, c.open]) FILTER (WHERE c.step = 0) AS before,
+               max(ARRAY[c.arrived, c.failed, c.open]) FILTER (WHERE c.step = 1) AS after,
+               sum((c.failed + c.open) * CASE c.step WHEN 0 THEN -1 ELSE 1 END) AS rise
+          FROM (SELECT o.tenant, n.step, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)}
+                 GROUP BY o.tenant, n.step) c
+         GROUP BY c.tenant) c
+  JOIN webhook_tenants t ON t.id = c.tenant
+ WHERE c.rise > 0
+ ORDER BY c.rise DESC, t.id
+ LIMIT %(limit)s
