@@ -443,6 +443,7 @@ def _mark_rolled_up(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     conn.execute(
         "UPDATE webhook_rollup_progress SET pending = '{}', ran_at = fencepost_now(),"
         " upto = pg_snapshot_xmax(pg_current_snapshot())::text::bigint,"
+        " outcomes_upto = pg_snapshot_xmax(pg_current_snapshot())::text::bigint,"
         " begun_at = to_timestamp(%s), as_of = to_timestamp(%s), folded_upto = to_timestamp(%s)",
         (plan.start / 1e6, plan.until / 1e6, writer.folded_upto / 1e6),
     )

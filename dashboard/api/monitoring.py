@@ -25,6 +25,8 @@ from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.operations.status import read_status
 from fencepost.shapes import convert
+from fencepost.stats.outcomes import part_since
+from fencepost.store.statistics.outcomes import read_known_since
 from fencepost.stats.periods import choose_step_length, divide_into_steps, resolve_period
 from fencepost.store.health import alerts
 from fencepost.store.rows import read_database_time
@@ -36,7 +38,7 @@ from fencepost.store.statistics import figures
 @requires_role("viewer")
 @accepts_query_parameters(shapes.StatsQuery)
 def read_stats() -> shapes.Stats:
-    """Get counts by state, durations and failure rates."""
+    """Get the success rate, counts by state, durations and failure rates."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
     tenant = _requested_tenant(query)
@@ -44,8 +46,8 @@ def read_stats() -> shapes.Stats:
         timeout=SLOW_QUERY_TIMEOUT, conn=process_services().replica.connection()
     ) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
-        stats = figures.read_stats(conn, window, sub, tenant)
-    return convert.stats_json(stats, tenant=tenant)
+        report = figures.read_period_report(conn, window, sub, tenant)
+    return convert.stats_json(report, tenant=tenant)
 
 
 @blueprint.get("/stats/steps")
@@ -59,13 +61,15 @@ def read_steps() -> shapes.TimeSeries:
     with request_transaction(
         timeout=SLOW_QUERY_TIMEOUT, conn=process_services().replica.connection()
     ) as conn:
-        now = read_database_time(conn)
+        known = read_known_since(conn)
+        now = known.now
         since = figures.start_of_stats(query.since, query.until, now)
-        window = resolve_period(since, query.until, now)
+        asked = resolve_period(since, query.until, now)
+        window = part_since(asked, known.statistics)
         step = choose_step_length(since, query.until, now)
         steps = divide_into_steps(window, step, now)
         series = figures.read_metrics_time_series(conn, steps, sub, tenant=tenant)
-    return convert.time_series_json(series, window, step=step, sub=sub, tenant=tenant)
+    return convert.time_series_json(series, window, is_whole=asked.since >= known.statistics, step=step, sub=sub, tenant=tenant)
 
 
 def _requested_tenant(query: DeliveryFilter) -> str | None:

@@ -21,11 +21,11 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant_id
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.shapes.convert import stats_json
-from fencepost.stats.figures import Stats
+from fencepost.stats.outcomes import PeriodReport
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
-from fencepost.store.statistics.figures import read_stats, resolve_time_window
-from fencepost.text import format_duration
+from fencepost.store.statistics.figures import read_period_report, resolve_time_window
+from fencepost.text import format_duration, format_timestamp
 
 _COUNT_FIELD_BY_LABEL: Final = {
     "attempts": "attempts",
@@ -58,11 +58,12 @@ def stats_command(
     tenant: str | None,
     as_json: bool,
 ) -> None:
-    """Show counts, latencies and retry rates.
+    """Show the success rate, counts, latencies and retry rates.
 
     TIME is absolute (2026-11-30T16:00Z) or relative to now (-15m, -24h, -7d). The period is
     widened to whole minutes, or to whole hours where it is over a day old, and ends now at the
-    latest. The output names the period that was used.
+    latest. The output names the period that was used. The success rate is kept for 13 months, and
+    the other figures for as long as the events.
     """
     bounds = {"from": since, "to": until}
     try:
@@ -78,14 +79,14 @@ def stats_command(
             if subscription is None
             else get_subscription_by_id_or_name(db.conn, subscription, tenant).id
         )
-        stats = read_stats(
+        report = read_period_report(
             db.conn, resolve_time_window(db.conn, window.since, window.until), sub, tenant
         )
         if as_json:
-            print_json(stats_json(stats, tenant=tenant))
+            print_json(stats_json(report, tenant=tenant))
             return
         backlog = read_backlog(db.conn, sub, tenant=tenant, counts_dead=False)
-    _print_stats(stats, backlog)
+    _print_stats(report, backlog)
 
 
 def _describe_backlog(backlog: BacklogCounts) -> str | None:
@@ -105,7 +106,28 @@ def _describe_backlog(backlog: BacklogCounts) -> str | None:
     return ", ".join(parts) or None
 
 
-def _print_stats(stats: Stats, backlog: BacklogCounts) -> None:
+def _describe_success_rate(report: PeriodReport) -> str:
+    outcomes = report.outcomes
+    if outcomes is None:
+        return f"not known before {format_timestamp(report.known.counts)}"
+    percent = outcomes.success_percent
+    rate = "none has ended" if percent is None else f"{percent}%"
+    text = f"{rate} ({outcomes.arrived} arrived, {outcomes.failed} failed, {outcomes.open} open)"
+    if report.counted == report.stats.window:
+        return text
+    since, until = map(format_timestamp, (report.counted.since, report.counted.until))
+    text += f" from {since} to {until}"
+    return text if report.are_outcomes_whole else f"{text}; earlier days are not known"
+
+
+def _print_stats(report: PeriodReport, backlog: BacklogCounts) -> None:
+    stats = report.stats
+    headline = {"success rate": _describe_success_rate(report)}
+    if not report.is_whole:
+        headline["other figures"] = f"not kept before {format_timestamp(report.known.deliveries)}"
+        if not stats.window.length:
+            print_name_value_lines(headline)
+            return
     states = ", ".join(f"{count} {state}" for state, count in stats.states.items() if count)
     figures = stats.figures
     reasons = ", ".join(
@@ -113,6 +135,7 @@ def _print_stats(stats: Stats, backlog: BacklogCounts) -> None:
     )
     print_name_value_lines(
         {
+            **headline,
             "from": stats.window.since,
             "to": stats.window.until,
             "as of": stats.as_of,

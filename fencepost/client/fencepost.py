@@ -155,7 +155,7 @@ class Fencepost:
         sub: ResourceId | None = None,
         tenant: str | None = None,
     ) -> shapes.Stats:
-        """Return statistics for a time window, by default the last 24 hours."""
+        """Return the success rate and other statistics, by default of the last 24 hours."""
         return self._api.get(shapes.Stats, "stats", **scope(since, until), sub=sub, tenant=tenant)
 
     def keys(self) -> shapes.Keys:

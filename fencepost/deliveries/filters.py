@@ -25,6 +25,8 @@ AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to
 type AuditOutcome = Literal["done", "denied", "refused"]
 AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome.__value__)
 
+DELIVERY_OUTCOMES: Final = ("arrived", "failed", "open")
+
 COUNT_STATISTIC_NAMES: Final = ("delivered", "failed", "dead", "replayed", "retried", "expired")
 BACKLOG_STATISTIC_NAME: Final = "backlog"
 DURATION_STATISTIC_NAMES: Final = (
@@ -71,6 +73,7 @@ class DeliveryFilter:
     sub: tuple[UUID, ...] = ()
     state: tuple[State, ...] = ()
     phase: Phase | None = None
+    outcome: tuple[str, ...] = ()
     type: tuple[str, ...] = ()
     since: datetime | timedelta | None = None
     until: datetime | timedelta | None = None
@@ -495,6 +498,10 @@ def _parse_event_type_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(check_event_type_globs(texts, field=name, maximum=MAX_VALUES_PER_FILTER)))
 
 
+def _parse_outcomes(name: str, texts: Iterable[str]) -> tuple[str, ...]:
+    return _parse_sorted_unique(texts, partial(_parse_choice, DELIVERY_OUTCOMES, name))
+
+
 def _parse_uuid_param(name: str, text: str) -> UUID:
     return parse_ids(name, [text])[0]
 
@@ -539,6 +546,17 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "phase",
             f"the current phase: {', '.join(Phase)}",
             is_for_dlq=False,
+        ),
+        FilterParameter(
+            "outcome",
+            _parse_outcomes,
+            "OUTCOME",
+            "outcome",
+            "how the success rate counts it: arrived, failed or open",
+            condition="outcome_condition",
+            is_repeatable=True,
+            is_for_dlq=False,
+            is_in_portal=True,
         ),
         FilterParameter(
             "type",

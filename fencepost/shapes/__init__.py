@@ -84,6 +84,7 @@ __all__ = [
     "Pausing",
     "Payload",
     "Percentiles",
+    "PeriodOutcomes",
     "PollResult",
     "PolledEvent",
     "PortalLink",

@@ -30,7 +30,8 @@ from fencepost.health.story import IncidentReport, incident_headline
 from fencepost.health.story import build_incident_timeline as tell
 from fencepost.relay.rows import RefusedRowSummary
 from fencepost.relay.sources import Source
-from fencepost.stats.figures import DeliveryMetrics, Percentiles, Stats, TimeSeries, TimeWindow
+from fencepost.stats.figures import DeliveryMetrics, Percentiles, TimeSeries, TimeWindow
+from fencepost.stats.outcomes import PeriodReport
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 
 
@@ -402,11 +403,14 @@ def worker_json(worker: models.Worker) -> shapes.Worker:
     return json_from_attributes(shapes.Worker, worker, **leases)
 
 
-def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
+def stats_json(report: PeriodReport, *, tenant: str | None = None) -> shapes.Stats:
     """Convert the statistics of a time window."""
+    stats = report.stats
     return {
         "from": format_rfc3339(stats.window.since),
         "to": format_rfc3339(stats.window.until),
+        "is_whole": report.is_whole,
+        "outcomes": _period_outcomes_json(report),
         "as_of": format_rfc3339(stats.as_of),
         "subscription_id": None if stats.sub is None else str(stats.sub),
         "tenant": tenant,
@@ -416,10 +420,26 @@ def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
     }
 
 
+def _period_outcomes_json(report: PeriodReport) -> shapes.PeriodOutcomes | None:
+    if (outcomes := report.outcomes) is None:
+        return None
+    return {
+        "from": format_rfc3339(report.counted.since),
+        "to": format_rfc3339(report.counted.until),
+        "is_whole": report.are_outcomes_whole,
+        "success_rate": outcomes.success_rate,
+        "deliveries": outcomes.deliveries,
+        "arrived": outcomes.arrived,
+        "failed": outcomes.failed,
+        "open": outcomes.open,
+    }
+
+
 def time_series_json(
     series: TimeSeries,
     window: TimeWindow,
     *,
+    is_whole: bool,
     step: timedelta,
     sub: UUID | None,
     tenant: str | None = None,
@@ -428,6 +448,7 @@ def time_series_json(
     return {
         "from": format_rfc3339(window.since),
         "to": format_rfc3339(window.until),
+        "is_whole": is_whole,
         "subscription_id": None if sub is None else str(sub),
         "tenant": tenant,
         "step_seconds": step.total_seconds(),

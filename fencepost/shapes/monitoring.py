@@ -27,13 +27,15 @@ class Percentiles(TypedDict):
     max_ms: float
 
 
-_START = "start of the period used: a whole minute, or a whole hour if it is over a day ago"
+_START = "start of the period used: a whole minute, an hour if over a day ago, or a day of UTC"
+_IS_WHOLE = "false if the period asked for reaches past what is kept, so that `from` is later"
 _END = "end of the period used: rounded up to a whole minute or hour, and now at the latest"
 Period = TypedDict(
     "Period",
     {
         "from": Annotated[Moment, Meta(description=_START)],
         "to": Annotated[Moment, Meta(description=_END)],
+        "is_whole": Annotated[bool, Meta(description=_IS_WHOLE)],
     },
 )
 
@@ -57,9 +59,24 @@ class Figures(TypedDict):
     fenced_writes: Count
 
 
+class PeriodOutcomes(Period):
+    """How the deliveries that were created in a period have ended. This is kept for 13 months."""
+
+    success_rate: Annotated[
+        float | None, Meta(description="arrived / (arrived + failed); null if none has ended")
+    ]
+    deliveries: Annotated[int, Meta(description="all but tests and what was discarded unsent")]
+    arrived: Annotated[int, Meta(description="delivered at least once")]
+    failed: Annotated[int, Meta(description="dead letters that never arrived, also if discarded")]
+    open: Annotated[int, Meta(description="still retrying or waiting")]
+
+
 class Stats(Period, Figures):
     """Statistics for a time window."""
 
+    outcomes: Annotated[
+        PeriodOutcomes | None, Meta(description="the success rate; null if it is not known")
+    ]
     as_of: Annotated[Moment, Meta(description="includes everything committed by this time")]
     subscription_id: Id | None
     tenant: str | None

@@ -122,6 +122,10 @@ class DeliveryTraits(DeadTraits, total=False):
 
     state: Many[Annotated[str, Meta(extra_json_schema={"enum": [*map(str.lower, State), *State]})]]
     phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
+    outcome: Annotated[
+        Many[Annotated[str, Meta(extra_json_schema={"enum": [*filters.DELIVERY_OUTCOMES]})]],
+        Meta(description="how the success rate counts it"),
+    ]
     discarded: Annotated[Flag, Meta(description="whether the delivery was discarded")]
     paused: Annotated[Flag, Meta(description="whether its subscription or tenant is paused")]
     counted: Annotated[

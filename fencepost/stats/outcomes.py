@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from fencepost.stats.figures import DAY, HOUR, TimeWindow, round_down_to_period, round_up_to_period
+from fencepost.stats.figures import DAY, HOUR, Stats, TimeWindow, round_down_to_period, round_up_to_period
 from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION, resolution_at
 
 KEPT_MONTHS: Final = 13
@@ -106,6 +106,37 @@ class KnownSince:
             round_down_to_period(since, self.resolution_at(since)),
             min(round_up_to_period(until, self.resolution_at(until)), self.now),
         )
+
+
+@dataclass(frozen=True, slots=True)
+class PeriodReport:
+    """All figures of a period, each kind for the part of it that is known.
+
+    Attributes:
+        outcomes: None if no part of the period is known.
+        counted: the part that ``outcomes`` are of.
+    """
+
+    asked: TimeWindow
+    known: KnownSince
+    stats: Stats
+    outcomes: Outcomes | None
+    counted: TimeWindow
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether ``stats`` cover the period."""
+        return self.asked.since >= self.known.deliveries
+
+    @property
+    def are_outcomes_whole(self) -> bool:
+        """Whether ``outcomes`` cover the period."""
+        return self.asked.since >= self.known.counts
+
+
+def part_since(window: TimeWindow, known_since: datetime) -> TimeWindow:
+    """Cut off what is not known of a window. It may be left empty."""
+    return TimeWindow(min(max(window.since, known_since), window.until), window.until)
 
 
 def start_of_month(at: datetime, months_later: int = 0) -> datetime:

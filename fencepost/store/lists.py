@@ -108,6 +108,10 @@ def _owner_and_state_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWit
         yield from _state_conditions(scope.state)
     if scope.phase is not None:
         yield sql.SQL(_DELIVERY_PHASE_PREDICATES[scope.phase]), {}
+    if scope.outcome == ("open",):
+        yield sql.SQL(_SQL.is_unfinished), {}
+    elif scope.outcome and "arrived" not in scope.outcome:
+        yield sql.SQL(_SQL.is_undelivered), {"f_dead_since": None if scope.counted else scope.since}
     if scope.type:
         condition = (
             _RAW_OR_RENAMED_TYPE_CONDITION if scope.as_sent else sql.SQL(_SQL.event_type_condition)

@@ -32,6 +32,24 @@ d.dead_at IS NOT NULL
 {is_waiting} AND d.next_attempt_at > fencepost_now()
 AND ({is_deferred}) IS NOT TRUE
 
+-- name: outcome_condition
+-- The first three cases only save reading the trail. coalesce keeps the planner from expecting hardly any match.
+-- As in the counts, tests and the deliveries of removed tenants have no outcome.
+coalesce(CASE WHEN d.current_state = 'DELIVERED' THEN 'arrived'
+              WHEN d.dead_at IS NOT NULL AND d.attempt_count > 0 AND d.budget_start = 0 THEN 'failed'
+              WHEN d.dead_at IS NULL AND d.seq <= 5 THEN 'open'
+              ELSE webhook_outcome(ARRAY(SELECT a.state FROM webhook_delivery_attempts a
+                                          WHERE a.delivery_id = d.id ORDER BY a.seq)) END = ANY (%(f_outcome)s), false)
+AND NOT fencepost_is_test(d.event_type)
+AND d.subscription_id NOT IN (SELECT s.id FROM webhook_subscriptions s WHERE s.endpoint_origin = '(erased)')
+
+-- name: is_unfinished
+-- Each part of is_unfinished and is_undelivered has a partial index.
+({is_waiting} OR {is_leased})
+
+-- name: is_undelivered
+(d.dead_at >= coalesce(%(f_dead_since)s::timestamptz, '-infinity') OR {is_waiting} OR {is_leased})
+
 -- name: event_type_condition
 d.event_type LIKE ANY (%(f_type)s::text[])
 

@@ -1,7 +1,7 @@
 """The last step to 0.9.0: it shuts out earlier workers and dashboards, and drops what they used.
 
 Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, bulk actions, the environment
-and their views, for catalog changes.
+and their views, and on the view of the rollups' progress, for catalog changes.
 """
 
 from fencepost.store.schema import execute_in_views, execute_sql, state_lists
@@ -27,6 +27,7 @@ def upgrade() -> None:
     execute_in_views("0144_customer_views.sql")
     execute_sql("0144_plans.sql", "0144_customer_limits.sql")
     execute_in_views("0144_plan_views.sql")
+    execute_sql("0144_outcomes.sql")
     execute_in_views("0144_outcome_views.sql")
     execute_sql("0144_managed.sql")
     execute_sql("0144_app_events.sql")

@@ -41,6 +41,7 @@ EVERY_PARAMETER = {
     "account": ["held"],
     "part": ["own"],
     "counted": ["total"],
+    "outcome": ["failed", "open"],
     "failed_with": ["503", "timeout"],
     "paused": ["1"],
     "worker": ["worker-a1"],

@@ -25,6 +25,7 @@ WORKER = {
         "webhook_mail",
         "webhook_notices",
         "webhook_outbox",
+        "webhook_outcomes",
         "webhook_refused_rows",
         "webhook_releases",
         "webhook_replay_outcomes",

@@ -1,20 +1,26 @@
 """Each delivery is counted once, by its outcome, at the time when it was created."""
 
 import random
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
 
 from fencepost.stats.figures import DAY, HOUR, MINUTE, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import Outcomes
+from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter
+from fencepost.store.connections import confine_to_tenant
+from fencepost.store.history.deliveries import list_deliveries
+from fencepost.store.configuration import tenants
+from fencepost.store.statistics import rollups
+from support.commands import Commands
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics import outcomes
 from fencepost.store.statistics.rollups import roll_up_new_trail_rows, try_lock_rollups
-from support.factories import make_subscription
-from support.outcomes import add_outcomes, recount
+from support.factories import make_deliveries, make_subscription, stop_time
+from support.outcomes import add_outcomes, read_stored, recount
 from support.trails import Walker, insert
-from support.transitions import roll
+from support.transitions import acting_as, dead_letter, deliver, fail, roll
 
 
 @pytest.fixture
@@ -100,3 +106,118 @@ def test_tenants_are_sorted_paged_and_compared(db):
         "c": [Outcomes(500, 3), Outcomes(500)],
         "idle": [Outcomes(), Outcomes()],
     }
+
+
+def count_listed(conn):
+    pages = (list_deliveries(conn, DeliveryFilter(outcome=(each,))) for each in DELIVERY_OUTCOMES)
+    return Outcomes(*(len(page.rows) for page in pages))
+
+
+def expire(conn, at):
+    """Do at a later time what workers do with a retention of 30 days."""
+    stop_time(conn, at)
+    roll(conn)
+    with conn.transaction(), acting_as(conn, "worker"):
+        before = rollups.read_rollup_progress(conn).fold_before
+        while not rollups.compact_minutes_to_hours(conn, before=before, keep=30 * DAY):
+            pass
+        conn.execute("SELECT webhook_expire_events('30 days', 1000)")
+
+
+@pytest.mark.slow
+def test_the_filter_lists_what_is_counted_through_replays_and_discards(records):
+    conn, sub = records.conn, records.subscription().id
+    sent, resent, saved, replaying, dropped, gave_up, unsent, retrying, _ = records.deliveries(sub, 9)
+    dead_letter(conn, make_deliveries(conn, sub, event_type="fencepost.test"))
+    deliver(conn, [sent, resent, *make_deliveries(conn, sub, event_type="fencepost.alert.opened")])
+    dead_letter(conn, [saved, replaying, dropped])
+    fail(conn, [gave_up, retrying])
+    roll(conn)
+    assert read_stored(conn) == count_listed(conn) == Outcomes(arrived=3, failed=3, open=4)
+
+    for each in (resent, saved, replaying):
+        records.send_again(each)
+    for each in (dropped, gave_up, unsent):
+        records.discard(each)
+    dead_letter(conn, [resent])
+    deliver(conn, [saved])
+    roll(conn)
+    assert read_stored(conn) == count_listed(conn) == Outcomes(arrived=4, failed=3, open=2)
+
+
+@pytest.mark.slow
+def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(records, db_url, environ, make_app):
+    conn = records.conn
+    march = datetime(read_database_time(conn).year + 1, 3, 1, tzinfo=UTC)
+    stop_time(conn, march)
+    sub = records.subscription().id
+    for day in (0, 20):
+        stop_time(conn, march + day * DAY + 9 * HOUR)
+        deliver(conn, records.deliveries(sub, 2))
+    stop_time(conn, march + 21 * DAY)
+    dead_letter(conn, dead := records.deliveries(sub))
+    client = make_app(db_url).test_client()
+    token = {"Authorization": f"Bearer {records.token()}"}
+    period = {"from": march.isoformat(), "to": (march + 31 * DAY).isoformat()}
+
+    def ask_on(day, path="stats"):
+        expire(conn, march + day * DAY)
+        return client.get(f"/api/v1/{path}", query_string=period, headers=token).json
+
+    early = ask_on(25)
+    assert (early["is_whole"], early["received"], early["outcomes"]["success_rate"]) == (True, 5, 0.8)
+    for day in (31, 35):
+        found = ask_on(day)
+        assert (found["is_whole"], found["received"], found["delivered"]) == (False, 3, 2)
+        assert found["from"] > early["from"]
+        assert found["outcomes"] == early["outcomes"] | {"to": found["to"]}
+    assert not ask_on(36, "stats/steps")["is_whole"]
+    said = Commands(environ, db_url).run("stats", *(f"--{k}={v}" for k, v in period.items()))
+    assert "80.0% (4 arrived, 1 failed, 0 open)" in str(said)
+    assert "not kept before" in str(said)
+
+    expire(conn, march + 71 * DAY)
+    records.send_again(dead[0])
+    deliver(conn, dead)
+    assert ask_on(425)["outcomes"]["arrived"] == 5  # 30 April of the next year, or a day before
+    assert ask_on(430)["outcomes"] is None
+    assert not conn.execute("SELECT FROM webhook_outcomes").rowcount
+
+
+@pytest.mark.slow
+def test_a_tenant_sees_only_its_own_counts_and_they_go_with_it(db):
+    def seen_by(tenant, sub=None):
+        with db.transaction():
+            confine_to_tenant(db, tenant)
+            assert read_stored(db) == Outcomes()
+            assert count_listed(db) == read_stored(db, tenant=tenant)
+            return read_stored(db, sub, tenant)
+
+    given, other = make_subscription(db), make_subscription(db, tenant="zeta")
+    deliver(db, make_deliveries(db, given, 4) + make_deliveries(db, other, 2))
+    db.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", (given,))
+    late = make_deliveries(db, given)
+    roll(db)
+    assert seen_by("acme") == seen_by("acme", given) == Outcomes(open=1)
+    assert seen_by("acme", other) == Outcomes()
+    assert (read_stored(db, given), read_stored(db)) == (Outcomes(4, 0, 1), Outcomes(6, 0, 1))
+
+    with db.transaction():
+        db.execute(tenants._SQL.erase_endpoints, {"id": "acme"})
+        db.execute(tenants._SQL.remove_tenant, {"id": "acme"})
+    assert not db.execute("SELECT FROM webhook_outcomes WHERE tenant = 'acme'").rowcount
+    db.execute(tenants._SQL.restore_removed_tenant, {"id": "acme"})
+    db.execute(
+        "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state)"
+        " VALUES (%s, 5, 'DELIVERED')", late
+    )
+    roll(db)
+    assert not db.execute("SELECT FROM webhook_outcomes WHERE tenant = 'acme'").rowcount
+    assert (read_stored(db), seen_by("zeta")) == (Outcomes(6), Outcomes(2))
+
+
+@pytest.mark.parametrize(
+    ("counts", "percent"), [((99_999, 1), 99.9), ((5, 0, 9), 100), ((0, 0, 9), None), ((2, 1), 66.7)]
+)
+def test_the_rate_is_not_rounded_up_to_100_while_one_has_failed(counts, percent):
+    assert Outcomes(*counts).success_percent == percent

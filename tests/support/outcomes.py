@@ -9,8 +9,10 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.stats.figures import DAY, HOUR, MINUTE, round_down_to_period
+from fencepost.stats.figures import DAY, HOUR, MINUTE, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import Outcomes, start_of_month
+from fencepost.store.rows import read_database_time
+from fencepost.store.statistics.outcomes import read_outcomes
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
 _ADD = """
@@ -95,3 +97,9 @@ def recount(conn: Connection[Any], condition: str = "true", *params: object) -> 
     )
     outcomes = [outcome_of(states) for (states,) in trails]
     return Outcomes(*map(outcomes.count, ("arrived", "failed", "open")))
+
+
+def read_stored(conn: Connection[Any], sub: UUID | None = None, tenant: str | None = None) -> Outcomes:
+    """Return the stored counts of all time."""
+    now = read_database_time(conn)
+    return read_outcomes(conn, TimeWindow(now - 1000 * DAY, now + MINUTE), sub, tenant=tenant)

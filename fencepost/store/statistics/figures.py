@@ -35,10 +35,12 @@ from fencepost.stats.figures import (
     TimeSeries,
     TimeWindow,
 )
+from fencepost.stats.outcomes import PeriodReport, part_since
 from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION, Steps, resolve_period
 from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_one, fetch_value, read_database_time
+from fencepost.store.statistics.outcomes import read_known_since, read_outcomes
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
 _SQL = load_named_statements("statistics/figures.sql")
@@ -336,6 +338,17 @@ def read_stats(
     states = {state: max(0, counts[state]) for state in State}
     metrics = read_counters_and_histograms(conn, window, sub, tenant=tenant)
     return Stats(window, sub, as_of, states, metrics)
+
+
+def read_period_report(
+    conn: Connection[Any], window: TimeWindow, sub: UUID | None, tenant: str | None
+) -> PeriodReport:
+    """Return a window's outcomes, and its statistics from when its deliveries are still kept."""
+    known = read_known_since(conn)
+    stats = read_stats(conn, part_since(window, known.deliveries), sub, tenant)
+    is_known = window.until > known.counts
+    outcomes = read_outcomes(conn, window, sub, tenant=tenant) if is_known else None
+    return PeriodReport(window, known, stats, outcomes, known.counted_part_of(window))
 
 
 def _rolled_up_part_of_window(

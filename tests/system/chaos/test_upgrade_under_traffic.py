@@ -19,6 +19,7 @@ from fencepost.store.schema import current_revision, head_revision, migrate
 from support.commands import Commands
 from support.dashboard import form_token, start, stop
 from support.host_app import as_login, run
+from support.outcomes import read_stored, recount
 from support.ports import free_port
 from support.programs import PREVIOUS, Program, command_as, migrate_as, of_release
 from support.receiver import Answer, Receiver
@@ -233,6 +234,9 @@ def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
         by_http = "SELECT count(*) FROM webhook_events WHERE event_type = 'by.http'"
         assert run(admin, by_http) == [len(http.accepted)]
         Commands(environ, url).run("verify", "--all")
+        with psycopg.connect(admin, autocommit=True) as conn:
+            conn.execute("SELECT set_config('search_path', 'webhooks, public', false)")
+            eventually(lambda: read_stored(conn) == recount(conn))
 
 
 def log_in(browser, link):
