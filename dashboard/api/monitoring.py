@@ -26,12 +26,11 @@ from fencepost.errors import InvalidInputError
 from fencepost.operations.status import read_status
 from fencepost.shapes import convert
 from fencepost.stats.outcomes import part_since
-from fencepost.store.statistics.outcomes import read_known_since
 from fencepost.stats.periods import choose_step_length, divide_into_steps, resolve_period
 from fencepost.store.health import alerts
-from fencepost.store.rows import read_database_time
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import figures
+from fencepost.store.statistics.outcomes import read_known_since
 
 
 @blueprint.get("/stats")
@@ -69,7 +68,9 @@ def read_steps() -> shapes.TimeSeries:
         step = choose_step_length(since, query.until, now)
         steps = divide_into_steps(window, step, now)
         series = figures.read_metrics_time_series(conn, steps, sub, tenant=tenant)
-    return convert.time_series_json(series, window, is_whole=asked.since >= known.statistics, step=step, sub=sub, tenant=tenant)
+    return convert.time_series_json(
+        series, window, is_whole=asked.since >= known.statistics, step=step, sub=sub, tenant=tenant
+    )
 
 
 def _requested_tenant(query: DeliveryFilter) -> str | None:

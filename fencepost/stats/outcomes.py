@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from fencepost.stats.figures import DAY, HOUR, Stats, TimeWindow, round_down_to_period, round_up_to_period
+from fencepost.stats.figures import (
+    DAY,
+    HOUR,
+    Stats,
+    TimeWindow,
+    round_down_to_period,
+    round_up_to_period,
+)
 from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION, resolution_at
 
 KEPT_MONTHS: Final = 13

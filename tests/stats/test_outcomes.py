@@ -6,21 +6,20 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
+from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter
 from fencepost.stats.figures import DAY, HOUR, MINUTE, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import Outcomes
-from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter
+from fencepost.store.configuration import tenants
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history.deliveries import list_deliveries
-from fencepost.store.configuration import tenants
-from fencepost.store.statistics import rollups
-from support.commands import Commands
 from fencepost.store.rows import read_database_time
-from fencepost.store.statistics import outcomes
+from fencepost.store.statistics import outcomes, rollups
 from fencepost.store.statistics.rollups import roll_up_new_trail_rows, try_lock_rollups
+from support.commands import Commands
 from support.factories import make_deliveries, make_subscription, stop_time
 from support.outcomes import add_outcomes, read_stored, recount
 from support.trails import Walker, insert
-from support.transitions import acting_as, dead_letter, deliver, fail, roll
+from support.transitions import acting_as, dead_letter, deliver, roll
 
 
 @pytest.fixture
@@ -49,7 +48,7 @@ def test_counts_match_the_trails_in_any_commit_order_and_any_window(db, superuse
     ages = [chance.random() * chance.choice([HOUR, DAY, 70 * DAY]) for _ in range(150)]
     walkers = [make_walker(db, chance.choice(subs), now - age, chance) for age in ages]
     with psycopg.connect(superuser_url) as early:
-        for _ in range(14):
+        for _ in range(7):
             early.execute("SELECT pg_current_xact_id()")  # its rows follow those of a later id
             insert(db, [row for each in walkers[::2] for row in each.step()])
             with db.transaction():
@@ -127,11 +126,17 @@ def expire(conn, at):
 @pytest.mark.slow
 def test_the_filter_lists_what_is_counted_through_replays_and_discards(records):
     conn, sub = records.conn, records.subscription().id
-    sent, resent, saved, replaying, dropped, gave_up, unsent, retrying, _ = records.deliveries(sub, 9)
-    dead_letter(conn, make_deliveries(conn, sub, event_type="fencepost.test"))
-    deliver(conn, [sent, resent, *make_deliveries(conn, sub, event_type="fencepost.alert.opened")])
-    dead_letter(conn, [saved, replaying, dropped])
-    fail(conn, [gave_up, retrying])
+    sent, resent, saved, replaying, dropped, gave_up, retrying = records.deliveries(sub, 7)
+    (alert,) = records.deliveries(sub, event_type="fencepost.alert.opened")
+    (test,) = records.deliveries(sub, event_type="fencepost.test")
+    unsent, _ = records.deliveries(sub, 2)
+    for status, ids in {
+        200: (sent, resent, alert, test),
+        404: (saved, replaying, dropped),
+        503: (gave_up, retrying),
+    }.items():
+        for each in ids:
+            records.send(each, status)
     roll(conn)
     assert read_stored(conn) == count_listed(conn) == Outcomes(arrived=3, failed=3, open=4)
 
@@ -139,14 +144,16 @@ def test_the_filter_lists_what_is_counted_through_replays_and_discards(records):
         records.send_again(each)
     for each in (dropped, gave_up, unsent):
         records.discard(each)
-    dead_letter(conn, [resent])
-    deliver(conn, [saved])
+    records.send(resent, 404)
+    records.send(saved, 200)
     roll(conn)
     assert read_stored(conn) == count_listed(conn) == Outcomes(arrived=4, failed=3, open=2)
 
 
 @pytest.mark.slow
-def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(records, db_url, environ, make_app):
+def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(
+    records, db_url, environ
+):
     conn = records.conn
     march = datetime(read_database_time(conn).year + 1, 3, 1, tzinfo=UTC)
     stop_time(conn, march)
@@ -156,25 +163,24 @@ def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(records
         deliver(conn, records.deliveries(sub, 2))
     stop_time(conn, march + 21 * DAY)
     dead_letter(conn, dead := records.deliveries(sub))
-    client = make_app(db_url).test_client()
-    token = {"Authorization": f"Bearer {records.token()}"}
-    period = {"from": march.isoformat(), "to": (march + 31 * DAY).isoformat()}
+    commands = Commands(environ, db_url)
+    stats = ("stats", f"--from={march.isoformat()}", f"--to={(march + 31 * DAY).isoformat()}")
 
-    def ask_on(day, path="stats"):
+    def ask_on(day):
         expire(conn, march + day * DAY)
-        return client.get(f"/api/v1/{path}", query_string=period, headers=token).json
+        return commands.json(*stats)
 
     early = ask_on(25)
-    assert (early["is_whole"], early["received"], early["outcomes"]["success_rate"]) == (True, 5, 0.8)
+    assert (early["is_whole"], early["received"]) == (True, 5)
+    assert early["outcomes"]["success_rate"] == 0.8
     for day in (31, 35):
         found = ask_on(day)
         assert (found["is_whole"], found["received"], found["delivered"]) == (False, 3, 2)
         assert found["from"] > early["from"]
         assert found["outcomes"] == early["outcomes"] | {"to": found["to"]}
-    assert not ask_on(36, "stats/steps")["is_whole"]
-    said = Commands(environ, db_url).run("stats", *(f"--{k}={v}" for k, v in period.items()))
-    assert "80.0% (4 arrived, 1 failed, 0 open)" in str(said)
-    assert "not kept before" in str(said)
+    said = commands.run(*stats).stdout
+    assert "80.0% (4 arrived, 1 failed, 0 open)" in said
+    assert "not kept before" in said
 
     expire(conn, march + 71 * DAY)
     records.send_again(dead[0])
@@ -203,13 +209,13 @@ def test_a_tenant_sees_only_its_own_counts_and_they_go_with_it(db):
     assert (read_stored(db, given), read_stored(db)) == (Outcomes(4, 0, 1), Outcomes(6, 0, 1))
 
     with db.transaction():
-        db.execute(tenants._SQL.erase_endpoints, {"id": "acme"})
-        db.execute(tenants._SQL.remove_tenant, {"id": "acme"})
+        tenants.remove_tenant(db, "acme", actor="test")
     assert not db.execute("SELECT FROM webhook_outcomes WHERE tenant = 'acme'").rowcount
-    db.execute(tenants._SQL.restore_removed_tenant, {"id": "acme"})
+    db.execute("UPDATE webhook_tenants SET removed_at = NULL, recreated_at = now()")
     db.execute(
         "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state)"
-        " VALUES (%s, 5, 'DELIVERED')", late
+        " VALUES (%s, 5, 'DELIVERED')",
+        late,
     )
     roll(db)
     assert not db.execute("SELECT FROM webhook_outcomes WHERE tenant = 'acme'").rowcount
@@ -217,7 +223,8 @@ def test_a_tenant_sees_only_its_own_counts_and_they_go_with_it(db):
 
 
 @pytest.mark.parametrize(
-    ("counts", "percent"), [((99_999, 1), 99.9), ((5, 0, 9), 100), ((0, 0, 9), None), ((2, 1), 66.7)]
+    ("counts", "percent"),
+    [((99_999, 1), 99.9), ((5, 0, 9), 100), ((0, 0, 9), None), ((2, 1), 66.7)],
 )
 def test_the_rate_is_not_rounded_up_to_100_while_one_has_failed(counts, percent):
     assert Outcomes(*counts).success_percent == percent

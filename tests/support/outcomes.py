@@ -16,7 +16,8 @@ from fencepost.store.statistics.outcomes import read_outcomes
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
 _ADD = """
-    SELECT webhook_add_outcomes(ARRAY[(%s, %s, %s, %s, %s::smallint[], %s::bigint[])::webhook_outcomes])
+    SELECT webhook_add_outcomes(
+        ARRAY[(%s, %s, %s, %s, %s::smallint[], %s::bigint[])::webhook_outcomes])
 """
 _FILL = """
     WITH spans AS (
@@ -99,7 +100,9 @@ def recount(conn: Connection[Any], condition: str = "true", *params: object) -> 
     return Outcomes(*map(outcomes.count, ("arrived", "failed", "open")))
 
 
-def read_stored(conn: Connection[Any], sub: UUID | None = None, tenant: str | None = None) -> Outcomes:
+def read_stored(
+    conn: Connection[Any], sub: UUID | None = None, tenant: str | None = None
+) -> Outcomes:
     """Return the stored counts of all time."""
     now = read_database_time(conn)
     return read_outcomes(conn, TimeWindow(now - 1000 * DAY, now + MINUTE), sub, tenant=tenant)
