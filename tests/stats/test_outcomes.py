@@ -151,9 +151,7 @@ def test_the_filter_lists_what_is_counted_through_replays_and_discards(records):
 
 
 @pytest.mark.slow
-def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(
-    records, db_url, environ
-):
+def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(records, db_url, environ):
     conn = records.conn
     march = datetime(read_database_time(conn).year + 1, 3, 1, tzinfo=UTC)
     stop_time(conn, march)
@@ -211,7 +209,7 @@ def test_a_tenant_sees_only_its_own_counts_and_they_go_with_it(db):
     with db.transaction():
         tenants.remove_tenant(db, "acme", actor="test")
     assert not db.execute("SELECT FROM webhook_outcomes WHERE tenant = 'acme'").rowcount
-    db.execute("UPDATE webhook_tenants SET removed_at = NULL, recreated_at = now()")
+    db.execute("UPDATE webhook_tenants SET removed_at = NULL, recreated_at = now() WHERE id < 'z'")
     db.execute(
         "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state)"
         " VALUES (%s, 5, 'DELIVERED')",
