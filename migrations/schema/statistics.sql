@@ -126,6 +126,9 @@ REVOKE ALL ON FUNCTION webhook_reopen_half_hour() FROM PUBLIC;
 
 
 -- How far the trail has been counted.
+--   expired_upto    earlier hours of statistics were deleted
+--   outcomes_since  earlier deliveries were no longer all there when webhook_outcomes was first filled
+--   outcomes_upto   like upto and pending, for webhook_outcomes, which is behind only after an upgrade
 CREATE TABLE webhook_rollup_progress (
     is_only_row boolean DEFAULT true NOT NULL,
     upto bigint DEFAULT ((pg_snapshot_xmax(pg_current_snapshot()))::text)::bigint NOT NULL,
@@ -138,6 +141,10 @@ CREATE TABLE webhook_rollup_progress (
     halves_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
     summing timestamp with time zone[],
     summed_id uuid,
+    expired_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
+    outcomes_since timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
+    outcomes_upto bigint DEFAULT ((pg_snapshot_xmax(pg_current_snapshot()))::text)::bigint NOT NULL,
+    outcomes_pending bigint[] DEFAULT '{}'::bigint[] NOT NULL,
     CONSTRAINT webhook_rollup_progress_is_only_row_check CHECK (is_only_row)
 )
 WITH (fillfactor='10');
@@ -145,16 +152,198 @@ ALTER TABLE ONLY webhook_rollup_progress
     ADD CONSTRAINT webhook_rollup_progress_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_dashboard;
-GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto, halves_upto, summing, summed_id)
+GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto, halves_upto, summing, summed_id, expired_upto, outcomes_upto, outcomes_pending)
     ON TABLE webhook_rollup_progress TO fencepost_worker;
 
 -- What a tenant sees of it.
 CREATE VIEW public_fencepost_tenant.webhook_rollup_progress AS
  SELECT as_of,
     begun_at,
-    summed_upto
+    summed_upto,
+    expired_upto,
+    outcomes_since
    FROM webhook_rollup_progress;
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollup_progress TO fencepost_tenant;
+
+
+-- Deliveries counted by outcome, at the time of their creation. The nil UUID stands for all, and '' for no tenant.
+--   minutes  the length of a slot: a row has ten minutes, a day's hours or a month's days, in UTC
+--   slots    the numbers of the slots that have counts, from 0 and in order
+--   totals   for each of those, how many had arrived, had failed and were open from the row's start to the slot's end
+CREATE TABLE webhook_outcomes (
+    starts_at timestamp with time zone NOT NULL,
+    minutes smallint NOT NULL,
+    tenant text NOT NULL COLLATE pg_catalog."C",
+    subscription_id uuid NOT NULL,
+    slots smallint[] NOT NULL,
+    totals bigint[] NOT NULL
+)
+WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.05');
+ALTER TABLE ONLY webhook_outcomes
+    ADD CONSTRAINT webhook_outcomes_pkey PRIMARY KEY (minutes, starts_at, tenant, subscription_id);
+GRANT SELECT ON TABLE webhook_outcomes TO fencepost_dashboard;
+GRANT SELECT,DELETE ON TABLE webhook_outcomes TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_outcomes AS
+ SELECT starts_at,
+    minutes,
+    tenant,
+    subscription_id,
+    slots,
+    totals
+   FROM webhook_outcomes o
+  WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = o.subscription_id)));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_outcomes TO fencepost_tenant;
+
+
+-- Returns a delivery's outcome from the states of its trail: open, unsent, failed or arrived. It only ever changes in that order.
+CREATE FUNCTION webhook_outcome(states text[]) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
+    AS $$
+BEGIN
+    RETURN CASE WHEN 'DELIVERED' = ANY (states) THEN 'arrived'
+                WHEN 'DLQ' <> ALL (states) THEN 'open'
+                WHEN array_to_string(states, ' ') LIKE ANY ('{%ATTEMPTED%DLQ%, %FAILED DLQ%, %LEASE_EXPIRED DLQ%}') THEN 'failed'
+                ELSE 'unsent' END;
+END $$;
+
+
+-- Counts the changes of outcome that these trail rows made. Only a first row, DELIVERED and DLQ can make one.
+CREATE FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) RETURNS void
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'on'
+    SET enable_nestloop TO 'on'
+    SET jit TO 'off'
+    AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock(hashtextextended('webhook_outcomes', 0));
+    PERFORM webhook_add_outcomes(ARRAY(
+        WITH
+        -- What each row does to its delivery's outcome. A success at the first attempt needs no look at its trail.
+        moves AS MATERIALIZED (
+            SELECT n.id,
+                   CASE WHEN n.seq = 1 THEN '{none, open}'
+                        WHEN n.seq = 5 AND n.state = 'DELIVERED' THEN '{open, arrived}'
+                        ELSE (SELECT ARRAY[webhook_outcome(t.states[:n.seq - 1]), webhook_outcome(t.states)]
+                                FROM (SELECT ARRAY(SELECT a.state FROM webhook_delivery_attempts a
+                                                    WHERE a.delivery_id = n.id AND a.seq <= n.seq ORDER BY a.seq) AS states
+                                      OFFSET 0) t) END AS move
+              FROM (SELECT unnest(delivery_ids) AS id, unnest(seqs) AS seq, unnest(states) AS state) n
+        ),
+        by_delivery AS (
+            SELECT m.id, sum((m.move[2] = 'arrived')::int - (m.move[1] = 'arrived')::int)::int AS arrived,
+                   sum((m.move[2] = 'failed')::int - (m.move[1] = 'failed')::int)::int AS failed,
+                   sum((m.move[2] = 'open')::int - (m.move[1] = 'open')::int)::int AS open
+              FROM moves m
+             GROUP BY m.id
+        ),
+        by_minute AS MATERIALIZED (
+            SELECT coalesce(d.tenant, '') AS tenant, d.subscription_id, date_bin('1 minute', d.created_at, 'epoch') AS minute,
+                   sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
+              FROM by_delivery m
+             CROSS JOIN LATERAL (
+                   SELECT d.tenant, d.subscription_id, d.created_at FROM webhook_deliveries d
+                    WHERE d.id = m.id AND NOT fencepost_is_test(d.event_type) OFFSET 0) d
+             GROUP BY 1, 2, 3
+        ),
+        -- A removed tenant's counts do not come back, even once its id is used again.
+        kept AS MATERIALIZED (
+            SELECT * FROM by_minute m
+             WHERE (m.arrived, m.failed, m.open) <> (0, 0, 0)
+               AND (SELECT true FROM webhook_tenants t
+                     WHERE t.id = m.tenant
+                       AND (t.removed_at IS NOT NULL OR t.recreated_at IS NOT NULL AND t.recreated_at > (
+                            SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = m.subscription_id))) IS NULL
+        ),
+        by_slot AS (
+            SELECT l.starts_at, l.minutes, w.tenant, w.subscription_id,
+                   div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes)::smallint AS slot,
+                   sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
+              FROM kept m
+             CROSS JOIN LATERAL (VALUES (m.tenant, m.subscription_id),
+                                        ('', '00000000-0000-0000-0000-000000000000')) AS w(tenant, subscription_id)
+             CROSS JOIN LATERAL (
+                   VALUES (1, date_bin('10 minutes', m.minute, 'epoch'), (SELECT fencepost_now() - interval '27 hours')),
+                          (60, date_trunc('day', m.minute, 'UTC'), (SELECT expired_upto - interval '24 hours' FROM webhook_rollup_progress)),
+                          (1440, date_trunc('month', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
+             WHERE l.starts_at > l.expired_upto
+             GROUP BY 1, 2, 3, 4, 5
+        ),
+        running AS (
+            SELECT s.starts_at, s.minutes, s.tenant, s.subscription_id, s.slot,
+                   ARRAY[sum(s.arrived) OVER so_far, sum(s.failed) OVER so_far, sum(s.open) OVER so_far]::bigint[] AS totals
+              FROM by_slot s
+            WINDOW so_far AS (PARTITION BY s.minutes, s.starts_at, s.tenant, s.subscription_id ORDER BY s.slot)
+        )
+        SELECT (r.starts_at, r.minutes, r.tenant, r.subscription_id,
+                array_agg(r.slot ORDER BY r.slot), array_agg(r.totals ORDER BY r.slot))::webhook_outcomes
+          FROM running r
+         GROUP BY r.minutes, r.starts_at, r.tenant, r.subscription_id));
+END $$;
+REVOKE ALL ON FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) TO fencepost_worker;
+
+
+-- Adds rows of counts to the stored ones.
+CREATE FUNCTION webhook_add_outcomes(changes webhook_outcomes[]) RETURNS void
+    LANGUAGE sql
+    AS $$
+INSERT INTO webhook_outcomes AS o SELECT * FROM unnest(changes)
+    ON CONFLICT (minutes, starts_at, tenant, subscription_id) DO UPDATE
+   SET (slots, totals) = (
+       -- The slots before the first change stay as they are.
+       SELECT o.slots[:min(k.kept)] || array_agg(s.slot),
+              o.totals[:min(k.kept)] || array_agg(ARRAY[coalesce(o.totals[s.old][1], 0) + excluded.totals[s.new][1],
+                                                        coalesce(o.totals[s.old][2], 0) + excluded.totals[s.new][2],
+                                                        coalesce(o.totals[s.old][3], 0) + excluded.totals[s.new][3]])
+         FROM (SELECT width_bucket((excluded.slots[1] - 1)::smallint, o.slots) AS kept) k
+        CROSS JOIN LATERAL (
+              SELECT DISTINCT u.slot, width_bucket(u.slot, o.slots) AS old, width_bucket(u.slot, excluded.slots) AS new
+                FROM (SELECT unnest(o.slots[k.kept + 1:] || excluded.slots) AS slot) u
+               ORDER BY 1) s)
+$$;
+REVOKE ALL ON FUNCTION webhook_add_outcomes(changes webhook_outcomes[]) FROM PUBLIC;
+
+
+-- Erases a removed tenant's counts, and takes them out of those for all.
+CREATE FUNCTION webhook_erase_outcomes() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    gone webhook_outcomes;
+BEGIN
+    PERFORM pg_advisory_xact_lock(hashtextextended('webhook_outcomes', 0));
+    FOR gone IN
+        WITH RECURSIVE spans AS (
+            (SELECT o.minutes, o.starts_at FROM webhook_outcomes o ORDER BY 1, 2 LIMIT 1)
+            UNION ALL
+            SELECT n.* FROM spans s
+             CROSS JOIN LATERAL (SELECT o.minutes, o.starts_at FROM webhook_outcomes o
+                                  WHERE (o.minutes, o.starts_at) > (s.minutes, s.starts_at) ORDER BY 1, 2 LIMIT 1) n
+        )
+        DELETE FROM webhook_outcomes WHERE ctid = ANY (ARRAY(
+            SELECT o.ctid FROM spans s
+             CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_outcomes o
+                                  WHERE (o.minutes, o.starts_at, o.tenant) = (s.minutes, s.starts_at, NEW.id) OFFSET 0) o))
+        RETURNING *
+    LOOP
+        gone.tenant := '';
+        gone.subscription_id := '00000000-0000-0000-0000-000000000000';
+        gone.totals := ARRAY(SELECT ARRAY[-gone.totals[n][1], -gone.totals[n][2], -gone.totals[n][3]]
+                               FROM generate_subscripts(gone.slots, 1) AS n);
+        PERFORM webhook_add_outcomes(ARRAY[gone]);
+    END LOOP;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_outcomes() FROM PUBLIC;
 
 
 -- The totals of expired rollups, so that Prometheus counters never fall.

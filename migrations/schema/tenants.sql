@@ -35,6 +35,7 @@ CREATE TRIGGER webhook_tenants_forget_answers AFTER UPDATE ON webhook_tenants FO
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_forget_answers;
 CREATE TRIGGER webhook_tenants_name BEFORE UPDATE ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_name();
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_name;
+CREATE TRIGGER webhook_tenants_outcomes AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_outcomes();
 CREATE TRIGGER webhook_tenants_removal AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_note_removal();
 CREATE TRIGGER webhook_tenants_sources AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
 GRANT SELECT ON TABLE webhook_tenants TO fencepost_worker;
