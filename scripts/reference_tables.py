@@ -31,7 +31,16 @@ from fencepost.operations.switching import table as csv
 from fencepost.operations.tokens import MAX_TOKENS_PER_TENANT
 from fencepost.settings import Settings
 from fencepost.store.history import deliveries, event_log
-from fencepost.subscriptions import credentials, headers, options, signing, spec, templates, urls
+from fencepost.subscriptions import (
+    credentials,
+    headers,
+    metadata,
+    options,
+    signing,
+    spec,
+    templates,
+    urls,
+)
 from fencepost.worker.transport import call, head
 
 # Commands
@@ -244,6 +253,9 @@ def limits() -> str:
             "Event types": options.MAX_EVENT_TYPE_PATTERNS,
             "Custom headers": headers.MAX_CUSTOM_HEADERS,
             "Size of custom headers": _size(headers.MAX_TOTAL_HEADER_BYTES),
+            "Keys of metadata": metadata.MAX_METADATA_KEYS,
+            "Characters in a key of metadata": metadata.MAX_METADATA_KEY_LENGTH,
+            "Characters in a value of metadata": metadata.MAX_METADATA_VALUE_LENGTH,
             "Header templates": headers.MAX_CUSTOM_HEADERS,
             "Characters in a header template": templates.MAX_TEMPLATE_LENGTH,
             "Characters in a secret": signing.MAX_SECRET_LENGTH,

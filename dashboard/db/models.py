@@ -24,7 +24,7 @@ from sqlalchemy import (
     literal,
     select,
 )
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
@@ -94,6 +94,8 @@ class Subscription(OrmModelBase):
     paused_at: Mapped[datetime | None]
     off_at: Mapped[datetime | None]
     certificate_expires_at: Mapped[datetime | None]
+    # SQLAlchemy reserves the plain name.
+    metadata_: Mapped[dict[str, str]] = mapped_column("metadata", JSONB, deferred=True)
     removed_at: Mapped[datetime | None]
     created_at: Mapped[datetime]
 

@@ -157,10 +157,15 @@ def adapt_to_hold(buttons: list[ActionButton]) -> list[ActionButton]:
     return [later if each is replay else each for each in buttons if each is not send_now]
 
 
+def is_read_only(subscription: Subscription, actor: Actor) -> bool:
+    """Return whether a subscription is managed, and ``actor`` is on the customer's side."""
+    return subscription.managed and actor.tenant is not None
+
+
 def buttons_for_subscription(
-    subscription: Subscription, role: Role, *, has_old_secrets: bool, stays_off: bool = False
+    subscription: Subscription, actor: Actor, *, has_old_secrets: bool, stays_off: bool = False
 ) -> list[ActionButton]:
-    """Return the actions that ``role`` may take on a subscription."""
+    """Return the actions that ``actor`` may take on a subscription."""
     if subscription.removed_at is not None:
         return []
     hidden = {"pause"} if subscription.state == "paused" else {"resume"}
@@ -172,10 +177,12 @@ def buttons_for_subscription(
         hidden.add("revoke-secret")
     if subscription.signature_scheme == "ed25519":
         hidden.add("reveal-secret")
+    if is_read_only(subscription, actor):
+        hidden = {each.name for each in SUBSCRIPTION_ACTION_BUTTONS} - {"test"}
     offered = (
         each
         for each in SUBSCRIPTION_ACTION_BUTTONS
-        if each.name not in hidden and role.is_at_least(each.role)
+        if each.name not in hidden and actor.role.is_at_least(each.role)
     )
     return [reword_action_for_subscription(subscription, each) for each in offered]
 

@@ -13,6 +13,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.actions import is_read_only
 from fencepost.dashboard.ui.filters import (
     narrow_to_dead_letters,
     pick_single_params,
@@ -41,6 +42,7 @@ from fencepost.health.story import (
     IncidentTimelineEntryKind,
     build_incident_timeline,
 )
+from fencepost.store.configuration.subscriptions import MANAGED_MESSAGE
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
 
@@ -291,6 +293,8 @@ def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
     state = (
         "It gets no events while it is off." if is_off else "Nothing is sent while it is paused."
     )
+    if is_read_only(report.subscription, g.actor):
+        return NextStepAdvice(f"{state} {MANAGED_MESSAGE}", "warn")
     if why := ops.plans.read_allowance(ctx).why_not_turn_on(report.subscription):
         return NextStepAdvice(f"{state} {why}", "warn")
     if not report.has_caused_stop:

@@ -57,6 +57,7 @@ from fencepost.dashboard.ui import (
     tenant_field,
     zones,
 )
+from fencepost.dashboard.ui.actions import is_read_only
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import Hold
 from fencepost.errors import InvalidInputError
@@ -64,6 +65,7 @@ from fencepost.local import practice
 from fencepost.models import Replay
 from fencepost.resources import resource_path
 from fencepost.settings.values import IMAGE_MIME_TYPES
+from fencepost.store.configuration.subscriptions import MANAGED_MESSAGE
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
 from fencepost.store.relay.sources import list_sources
@@ -247,6 +249,8 @@ def _shared_template_context() -> dict[str, Any]:
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.is_at_least(Role(role)),
+        "is_read_only": lambda sub: actor is None or is_read_only(sub, actor),
+        "managed_message": MANAGED_MESSAGE,
         "environment": process_services().settings.environment
         if _may_see_operator_details(actor)
         else "",

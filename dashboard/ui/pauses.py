@@ -32,7 +32,8 @@ def describe_stop(sub: Subscription, since: datetime | None) -> str:
 
 def _describe_pause_for_customer(sub: Subscription, cause: ChangeCause, actor: str | None) -> str:
     if cause.is_automatic:
-        return f"automatically: {sub.paused_reason}. Fix your server, then resume"
+        advice = "Contact support to resume it" if sub.managed else "Fix your server, then resume"
+        return f"automatically: {sub.paused_reason}. {advice}"
     if actor is None or cause is not ChangeCause.CUSTOMER:
         return f"by {process_services().settings.portal_name or 'us'}. Contact support to learn why"
     is_default_reason = sub.paused_reason == f"paused by {actor}"

@@ -79,6 +79,7 @@ def read_subscription_table(
     sort: str = "failing",
     state: str | None = None,
     name: str | None = None,
+    metadata: Mapping[str, str] | None = None,
     limit: int,
 ) -> SubscriptionTable:
     """Load the table of subscriptions."""
@@ -87,13 +88,15 @@ def read_subscription_table(
     unexamined = 0
     if state and state != HealthStatus.PAUSED:
         worst = survey.ids_with_health(HealthStatus(state))
-        unexamined = 0 if name else survey.estimates[state]
+        unexamined = 0 if name or metadata else survey.estimates[state]
     query = _select_ids_by_list_filter(period, state, name, worst)
+    if metadata:
+        query = query.where(SubscriptionRow.metadata_.contains(metadata))
     if sort == "waiting":
         due = backlog.count_due_by_subscription(ctx.conn, tenant=g.actor.tenant)
         worst = [each.id for each in due]
     # Cutting ``worst`` to ``limit`` is safe only when no list filter can remove any of them later.
-    if sort == "failing" and not name and state != HealthStatus.PAUSED:
+    if sort == "failing" and not (name or metadata) and state != HealthStatus.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
         candidate_ids, total = _candidate_ids_and_match_count(

@@ -258,7 +258,7 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "overlap_end": read_old_secrets_expiry(conn, id_),
         "actions": actions.buttons_for_subscription(
             subscription,
-            g.actor.role,
+            g.actor,
             has_old_secrets=has_valid_old_secrets(conn, id_),
             stays_off=bool(why_stays_off),
         ),

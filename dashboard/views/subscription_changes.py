@@ -151,6 +151,8 @@ def _render_action_confirmation(
     if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     subscription = subscriptions.get_subscription(ctx.conn, id_)
+    if name != "test":
+        subscriptions.refuse_managed_to_tenant(ctx.conn, subscription)
     allowance = ops.plans.read_allowance(ctx)
     if name in {"resume", "pause"} and (why := allowance.why_not_turn_on(subscription)):
         return _render_plan_limit(subscription.name, why)
@@ -283,6 +285,8 @@ def _render_subscription_form(
     trials: Sequence[ExpressionTrialResult] | None = None,
 ) -> Response:
     """Render the form with what was just submitted, or else with the saved values."""
+    if current:
+        subscriptions.refuse_managed_to_tenant(ctx.conn, current)
     saved = form.saved_form_values(current) if current else {}
     if request.method == "POST":
         values = form.read_submitted_form_values()

@@ -30,6 +30,7 @@ from fencepost.dashboard.ui.subscription_table import (
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import Page
+from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.tenants import get_tenant
@@ -79,14 +80,16 @@ def _operator_list_context() -> dict[str, Any]:
     sort = read_enum_query_param("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
     state = read_enum_query_param("state", ("", *STATE_FILTER_CHOICES)) or None
     name = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
+    metadata = request.args.get("metadata") or None
     # The "newest" order can filter only by tenant, so fall back to sorting by name.
-    if sort == NEWEST_FIRST_SORT and (name or state or period.sub):
+    if sort == NEWEST_FIRST_SORT and (name or metadata or state or period.sub):
         sort = "name"
 
     def list_url(**overrides: str | None) -> str:
         params = {
             "seg": None,
             "q": name,
+            "metadata": metadata,
             "state": state,
             "sort": None if sort == "failing" else sort,
         }
@@ -95,11 +98,20 @@ def _operator_list_context() -> dict[str, Any]:
     context: dict[str, Any] = {
         "period": period, "link": list_url, "sort": sort, "state": state, "here": list_url(),
         "region": list_url(auto=period.region_params().get("auto")),
-        "q": name, "prev": None, "next": None, **CHART_TEMPLATE_CONTEXT,
+        "q": name, "metadata": metadata, "prev": None, "next": None, **CHART_TEMPLATE_CONTEXT,
     }  # fmt: skip
+    try:
+        wanted = ops.subscriptions.read_metadata_filter(ctx, [metadata] if metadata else [])
+    except InvalidInputError:  # it may be half typed, and the empty list says how to write it
+        return context | {"table": SubscriptionTable([], 0, sort)}
     if sort != NEWEST_FIRST_SORT:
         table = read_subscription_table(
-            period, sort=sort, state=state, name=name, limit=MAX_UNPAGED_SUBSCRIPTIONS
+            period,
+            sort=sort,
+            state=state,
+            name=name,
+            metadata=wanted,
+            limit=MAX_UNPAGED_SUBSCRIPTIONS,
         )
         return context | {"table": table}
     page, links = _paginate_subscriptions(period.tenant, list_url)

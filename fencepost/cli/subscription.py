@@ -451,6 +451,7 @@ def _fields_as_shown_in_terminal(sub: Subscription, public_keys: list[str]) -> d
         "created_at": sub.created_at,
         "removed_at": sub.removed_at,
         "oauth2": oauth2 or None,
+        "metadata": [f"{key}={value}" for key, value in sub.metadata.items()] or None,
         "client_certificate": sub.certificate_subject,
         "certificate_expires_at": sub.certificate_expires_at,
         "public_key": public_keys or None,

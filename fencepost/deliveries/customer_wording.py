@@ -277,6 +277,10 @@ def _describe_next_step(
         (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
         (context.is_on_hold, "We have put it on hold, which uses none of its attempts."),
         (
+            context.is_sending_paused and context.subscription.managed,
+            "The endpoint is paused. It is sent when we resume the endpoint.",
+        ),
+        (
             context.is_sending_paused,
             "The endpoint is paused. It is sent when you resume the endpoint.",
         ),

@@ -76,6 +76,7 @@ _RETRY_REASON_PHRASES: Final[Mapping[str, str]] = {
     "endpoint_back": "the endpoint is back, but had asked to wait",
     "local_error": "local error, not counted as an attempt",
     "stalled": "its worker was frozen meanwhile, so the attempt is not counted",
+    "gone": "unless its managed subscription is removed by then",
     "lease_expired": "it may be what keeps stopping workers",
 }
 

@@ -82,7 +82,7 @@ CAUSES: Final[Mapping[Cause, str]] = MappingProxyType(
         Cause.EXHAUST: "a retryable failure on the last attempt",
         Cause.REJECT: "a permanent failure",
         Cause.REFUSE: "the request can never be sent",
-        Cause.FILTER: "its filter is false, which was not known at fan-out",
+        Cause.FILTER: "it is unwanted: its filter is false, or a 410 removed its subscription",
         Cause.RELEASE: "it cannot be sent now and was released",
         Cause.EXPIRE: "the lease expired, which uses no attempt",
         Cause.ABANDON: "every worker that held it crashed, until its schedule ended",

@@ -19,6 +19,12 @@ _RESEND_ADVICE: Final = "Open the endpoint's page to have what is missing sent a
 DEAD_LETTERS_NOTE: Final = f"We have given up on at least one event. {_RESEND_ADVICE}"
 _STILL_TRYING: Final = "We are still trying to send what is missing."
 _RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
+_TURN_ON_ADVICE: Final = "It gets no events until you turn it on."
+_ADVICE_IF_MANAGED: Final = {
+    _RESUME_ADVICE: "Its events wait until we resume it, because we manage it for you.",
+    _TURN_ON_ADVICE: "It gets no events until we turn it on, because we manage it for you.",
+    _RENEW_CERTIFICATE_ADVICE: "We manage this endpoint for you, so ask support to replace it.",
+}
 _NOTICE_WORDING: Final = {
     ("failing", "failing"): ("keeps failing", "It began at {since}. {cause}"),
     ("reminder", "failing"): (
@@ -37,7 +43,7 @@ _NOTICE_WORDING: Final = {
         "was paused by our team",
         f"Contact support to learn why. {_RESUME_ADVICE}",
     ),
-    ("paused", "off"): ("was turned off", "It gets no events until you turn it on."),
+    ("paused", "off"): ("was turned off", _TURN_ON_ADVICE),
     ("resumed", "manual"): ("was resumed", "The pause no longer holds its events."),
     ("recovered", "complete"): ("works again", "No event was lost. {rest}"),
     ("recovered", "incomplete"): ("works again, but {lack}", "It began to fail at {since}. {rest}"),
@@ -125,6 +131,9 @@ def notice_to_mail_item(
     if notice.dead_letters:
         return _dead_letters_to_mail_item(notice)
     title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
+    if notice.is_managed and not for_operator:
+        for usual, advice in _ADVICE_IF_MANAGED.items():
+            text = text.replace(usual, advice)
     values = {
         "since": format_utc_minute(notice.since),
         "due": format_utc_minute(notice.due_at or notice.since),

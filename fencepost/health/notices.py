@@ -55,6 +55,7 @@ class EndpointNotice:
     name: str
     url: str
     origin: str = ""
+    is_managed: bool = False
     incident_id: UUID | None = None
     recipients: Sequence[UUID] = ()
     subject: str | None = None  # the subject name of the expiring client certificate

@@ -26,7 +26,7 @@ from fencepost.operations.accounts import (
 from fencepost.operations.audit import list_audit_entries
 from fencepost.operations.context import OperationContext
 from fencepost.operations.mail import list_mail_about_incident
-from fencepost.store.configuration.subscriptions import get_subscription
+from fencepost.store.configuration.subscriptions import get_subscription, refuse_managed_to_tenant
 from fencepost.store.configuration.tenant_names import read_tenant_name
 from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.health import accounts, incidents
@@ -153,6 +153,8 @@ def send_missing_events(
     account = report.account
     resumes = report.has_caused_stop
     _require_token_scopes(ctx, ["replays", "subscriptions"] if resumes else ["replays"])
+    if resumes:
+        refuse_managed_to_tenant(ctx.conn, report.subscription)
     require_no_more_than_shown(shown, account.missing, account)
     is_paused = report.is_tenant_paused or (
         report.subscription.is_stopped and not (resumes and to_resume)

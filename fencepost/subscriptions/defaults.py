@@ -18,11 +18,15 @@ from fencepost.subscriptions.conventions import (
     InstallationConventions,
 )
 from fencepost.subscriptions.options import (
+    APPLICATION_FIELDS,
     CUSTOMER_LIMIT_FIELDS,
     OPTIONS_BY_NAME,
     SCHEDULE_FIELDS,
     SubscriptionOptions,
 )
+
+KEPT_IF_OMITTED: Final = (*APPLICATION_FIELDS, *CUSTOMER_LIMIT_FIELDS)
+"""What the application or the customer sets, and ``apply`` changes only if its file names it."""
 
 _OPTIONS: Final = {
     name: option
@@ -71,9 +75,9 @@ def keep_stored(
     """Return the fields and conventions with which ``apply`` reads a stored subscription's entry.
 
     Settings are for new subscriptions. So where one is set, an omitted option keeps its value.
-    The customer's limits always do.
+    Those in ``KEPT_IF_OMITTED`` always do.
     """
-    kept = {name: getattr(old, name) for name in CUSTOMER_LIMIT_FIELDS}
+    kept = {name: getattr(old, name) for name in KEPT_IF_OMITTED}
     for name, option in _OPTIONS.items():
         is_set = getattr(conventions, name) != getattr(DEFAULT_CONVENTIONS, name)
         if is_set and not (option.not_for_chat and _is_chat(fields)):

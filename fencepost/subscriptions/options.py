@@ -34,7 +34,7 @@ BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_se
 SCHEDULE_FIELDS: Final = ("retry_preset", *BACKOFF_FIELDS)
 """The options that ``schedules.resolve`` decides together."""
 APPLICATION_FIELDS: Final = ("metadata", "managed")
-"""The options that no caller bound to a tenant may set, and that ``apply`` keeps if omitted."""
+"""The options that no caller bound to a tenant may set."""
 CUSTOMER_LIMIT_FIELDS: Final = ("customer_rate_limit_per_second", "customer_max_in_flight")
 """The options that belong to the customer. An operator changes them only by naming them."""
 THREE_DAYS: Final = "three-days"

@@ -69,6 +69,7 @@ CHANGES: Final = (
     StateChange((_PAUSED, _OFF), _ACTIVE, ChangeCause.CUSTOMER),
     StateChange((_ACTIVE, _PAUSED, _OFF), _REMOVED, ChangeCause.OPERATOR),
     StateChange((_ACTIVE, _PAUSED, _OFF), _REMOVED, ChangeCause.CUSTOMER),
+    StateChange((_ACTIVE, _PAUSED, _OFF), _REMOVED, ChangeCause.GONE),
     StateChange((_ACTIVE, _PAUSED, _OFF), _REMOVED, ChangeCause.TENANT_REMOVED),
 )
 """Every change there is. A request for any other changes nothing."""
@@ -109,12 +110,18 @@ def changes_as_markdown() -> str:
         "|---|---|---|---|---|---|---|",
     ]
     for change in CHANGES:
+        made_by = _MADE_BY[change.cause]
+        waiting, incident = _WAITING_EVENTS_AND_INCIDENT[change.target]
+        if change is find_change(_REMOVED, ChangeCause.GONE):
+            made_by += ", if it is managed"
+            waiting = "Are discarded"
         cells = (
             ", ".join(change.sources),
             change.target,
             f"`{change.cause}`",
-            _MADE_BY[change.cause],
-            *_WAITING_EVENTS_AND_INCIDENT[change.target],
+            made_by,
+            waiting,
+            incident,
             " and ".join(change.told) or "nobody",
         )
         lines.append(f"| {' | '.join(cells)} |")

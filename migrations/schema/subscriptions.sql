@@ -122,7 +122,7 @@ CREATE TRIGGER webhook_subscriptions_version BEFORE INSERT OR UPDATE ON webhook_
 CREATE TRIGGER webhook_subscriptions_was_off BEFORE UPDATE OF state, off_at, event_types ON webhook_subscriptions FOR EACH ROW WHEN (((new.off_at IS DISTINCT FROM old.off_at) OR ((new.off_at IS NOT NULL) AND (new.event_types <> old.event_types)))) EXECUTE FUNCTION webhook_keep_off_periods();
 GRANT SELECT ON TABLE webhook_subscriptions TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_subscriptions TO fencepost_dashboard;
-GRANT UPDATE (state, paused_reason, paused_at, updated_at, stop_cause)
+GRANT UPDATE (state, paused_reason, paused_at, config_version, removed_at, updated_at, stop_cause)
     ON TABLE webhook_subscriptions TO fencepost_worker;
 
 -- What a tenant sees of it.

@@ -33,6 +33,7 @@ CREATE TRIGGER webhook_tenants_features BEFORE UPDATE OF features ON webhook_ten
 CREATE TRIGGER webhook_tenants_flow AFTER INSERT ON webhook_tenants FOR EACH ROW EXECUTE FUNCTION webhook_add_tenant_flow();
 CREATE TRIGGER webhook_tenants_forget_answers AFTER UPDATE ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_forget_answers();
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_forget_answers;
+CREATE CONSTRAINT TRIGGER webhook_tenants_metadata AFTER UPDATE OF removed_at ON webhook_tenants DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_metadata();
 CREATE TRIGGER webhook_tenants_name BEFORE UPDATE ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_name();
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_name;
 CREATE TRIGGER webhook_tenants_outcomes AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_outcomes();
@@ -91,6 +92,18 @@ SELECT b.id
     OR b.filter -> 'sub' ?| ARRAY(SELECT s.id::text FROM webhook_subscriptions s WHERE s.tenant = whose)
 $$;
 REVOKE ALL ON FUNCTION webhook_list_bulk_actions_about(whose text) FROM PUBLIC;
+
+
+-- Erases the metadata of a removed tenant's endpoints, at the commit.
+CREATE FUNCTION webhook_erase_metadata() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    UPDATE webhook_subscriptions s SET metadata = '{}' WHERE s.tenant = NEW.id AND s.metadata <> '{}';
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_erase_metadata() FROM PUBLIC;
 
 
 -- Erases its name and its people from endpoints, tokens, bulk actions, incidents, alerts and mail that are older than a time.

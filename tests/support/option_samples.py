@@ -18,6 +18,7 @@ _SAMPLES_BY_TYPE = {
         "payload.a" if option.name == "filter" else "slack",
         "payload.b",
     ],
+    options.MetadataType: lambda _: [{"zap": "007", "no": "null"}, {"1e3": " é: '#"}],
     options.CaCertificatesType: lambda _: [trustme.CA().cert_pem.bytes().decode()],
 }
 

@@ -42,6 +42,7 @@ from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_custom_headers
 from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.signing import SIGNATURE_SCHEMES, SignatureFormat
+from fencepost.subscriptions.states import GONE_REASON
 from fencepost.subscriptions.urls import ForbiddenBySettingsError, check_stored_url
 
 log = logging.getLogger(__name__)
@@ -157,6 +158,13 @@ def filtered_out_settlement(claimed: ClaimedDelivery, condition: str) -> LeaseOu
     """Return the settlement for a delivery whose filter is false because of this condition."""
     detail = {"operator": "Fencepost", "condition": escape_and_truncate(condition)}
     return LeaseOutcome(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
+
+
+def _unsubscribed_settlement(claimed: ClaimedDelivery) -> LeaseOutcome:
+    """Discard a delivery whose receiver wants no more, without making it a dead letter first."""
+    detail = {"operator": "Fencepost", "reason": GONE_REASON}
+    reason = ErrorClass.SUBSCRIPTION_REMOVED
+    return LeaseOutcome(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason=reason)
 
 
 def _endpoint_needs_event_details(sealed: SealedEndpoint) -> object:
@@ -461,6 +469,8 @@ class DeliveryPreparer:
     def _prepare_delivery(  # noqa: PLR0911 - one return per reason not to send
         self, claimed: ClaimedDelivery, payload: SealedPayload | None, sealed: SealedEndpoint | None
     ) -> PreparedDelivery | LeaseOutcome:
+        if sealed and sealed.is_removed_by_410:
+            return _unsubscribed_settlement(claimed)
         if sealed is None or sealed.is_removed:
             return unsendable_settlement(
                 claimed, ErrorClass.SUBSCRIPTION_REMOVED, "the subscription was removed"

@@ -27,6 +27,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.logs import LogLineBatch
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.history.deliveries import seal_response
+from fencepost.store.sending.gone import GONE_RETRY_DELAY, GoneEndpoint
 from fencepost.store.sending.leases import AttemptStartResult, SealedEndpoint
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.store.sending.workers import EndpointSlowdownCause
@@ -285,7 +286,7 @@ class DeliverySender:
                 is_catching_up=claimed.has_awaited_endpoint,
             )
             return
-        if settlement.is_ours or settlement.was_aborted:
+        if settlement.is_ours or settlement.was_aborted or settlement.removes:
             return
         # A hanging OAuth2 or DNS server uses up the worker's concurrent requests just as a hanging
         # receiver does, so it counts as a timeout too.
@@ -342,7 +343,7 @@ def decide_attempt_outcome(
     detail = _failed_attempt_detail(reply, outcome.message)
     if floor is not None:
         detail = {**detail, "retry_after_ms": math.ceil(floor.total_seconds() * 1000)}
-    return LeaseOutcome(
+    failure = LeaseOutcome(
         lease=claimed.lease,
         state=State.ATTEMPTED,
         cause=cause,
@@ -357,6 +358,16 @@ def decide_attempt_outcome(
         pauses=outcome.pauses and not claimed.is_test,
         was_aborted=was_lost and reply.status is None,
     )
+    if failure.pauses and sealed.is_managed:
+        return replace(
+            failure,
+            cause=Cause.RETRY,
+            delay=GONE_RETRY_DELAY,
+            reason="gone",
+            pauses=False,
+            removes=GoneEndpoint(sealed.id, sealed.config_version),
+        )
+    return failure
 
 
 def _endpoint_success_criteria(sealed: SealedEndpoint) -> SuccessCriteria | None:

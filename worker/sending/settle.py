@@ -16,6 +16,7 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
 from fencepost.store.sending.deferrals import defer_retries
+from fencepost.store.sending.gone import remove_gone_subscriptions
 from fencepost.store.sending.refused_rows import (
     is_transient_error,
     record_database_refusals,
@@ -184,6 +185,9 @@ class OutcomeWriter:
 
     def _write_outcome_batch(self, batch: Sequence[LeaseOutcome]) -> None:
         with self._db.borrow() as conn:
+            # This comes first, so that no ordered subscription's next delivery can start.
+            if gone := {outcome.removes for outcome in batch if outcome.removes}:
+                remove_gone_subscriptions(conn, gone, worker_id=self._worker_id)
             settled, waits = self._write_omitting_bad_responses(conn, batch)
             self._batch = ()
             written = (
@@ -298,7 +302,7 @@ class OutcomeWriter:
 
 
 def _has_long_delay(outcome: LeaseOutcome) -> bool:
-    return outcome.delay is not None and outcome.delay >= LONG_DELAY
+    return outcome.delay is not None and outcome.delay >= LONG_DELAY and not outcome.removes
 
 
 def _outcome_without_response(outcome: LeaseOutcome) -> LeaseOutcome:

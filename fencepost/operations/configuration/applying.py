@@ -11,7 +11,7 @@ from uuid import UUID
 
 from fencepost.catalogue import written_json
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
-from fencepost.errors import FencepostError, InvalidInputError
+from fencepost.errors import ConflictError, FencepostError, InvalidInputError
 from fencepost.events import TENANT_WILDCARD, check_tenant_id, is_own_type
 from fencepost.models import Subscription
 from fencepost.operations.configuration.imported import ImportedSubscriptions, check_import_ids
@@ -42,7 +42,6 @@ from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.subscriptions import defaults, schedules
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate
 from fencepost.subscriptions.options import (
-    APPLICATION_FIELDS,
     OPTIONS_BY_NAME,
     SCHEDULE_FIELDS,
     SubscriptionOptions,
@@ -63,13 +62,14 @@ _UNSET_TENANT_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_se
 DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
     "name": None,
     **_UNSET_TENANT_LIMITS,
+    "max_endpoints": None,
     "contacts": [],
     "features": [],
     "paused": False,
 }
 """A tenant's default settings.
 
-All but the limits change only if the file lists them, because applications set them by API.
+All but the limits on requests change only if the file lists them: applications set them by API.
 """
 _STATE_BY_BOOLEAN_FIELD: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""
@@ -89,6 +89,10 @@ _MAX_SHOWN_VALUE_LENGTH: Final = 300
 _PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
     " or open it first"
+)
+_REMOVED_MANAGED_WARNING: Final = (
+    "the managed subscription {id} was removed, so its entry is skipped; delete the entry,"
+    " or only its `id` to add it again"
 )
 _UNKNOWN_SUBSCRIPTION_ID_NOTE: Final = (
     "id: matches none of this name; to change one instead, use its id from `export`"
@@ -166,6 +170,7 @@ class Plan:
         if "tenants" in file.sections:
             self._plan_tenants(prune=prunes_all)
         subs = snapshot.read_all_subscriptions(ctx.conn)
+        self._skip_removed_managed()
         self._imported = ImportedSubscriptions(ctx, file, subs, prune=prune)
         self.warnings += self._imported.warn_of_changed_tenants()
         self._plan_subscriptions(subs, prune=prune, tenant=tenant)
@@ -387,6 +392,15 @@ class Plan:
             PlannedChange(action, "source", spec.name, None, details, entry.line, save_source)
         )
 
+    def _skip_removed_managed(self) -> None:
+        """Keep an earlier export from bringing back a hook that has unsubscribed since."""
+        ids = [entry.fields["id"] for entry in self._file.subscriptions if entry.fields.get("id")]
+        removed = snapshot.read_removed_managed_ids(self._conn, ids) if ids else set()
+        self.warnings += [_REMOVED_MANAGED_WARNING.format(id=id_) for id_ in sorted(removed)]
+        for section in self._file.sections.keys() & {"subscriptions", "alerts"}:
+            entries = self._file.sections[section]
+            entries[:] = [entry for entry in entries if entry.fields.get("id") not in removed]
+
     def _plan_subscriptions(
         self, subs: list[Subscription], *, prune: bool, tenant: str | None
     ) -> None:
@@ -443,7 +457,7 @@ class Plan:
     def _plan_removals(self, subs: list[Subscription]) -> None:
         counts = snapshot.count_unsent_deliveries(self._conn, [sub.id for sub in subs])
         for sub in subs:
-            run = partial(subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor)
+            run = partial(self._prune_subscription, sub.id)
             details = [f"url: {sub.endpoint_masked}"]
             waiting, dead = counts[sub.id]
             if waiting:
@@ -453,6 +467,10 @@ class Plan:
             self._add_change(
                 PlannedChange("remove", "subscription", sub.name, sub.tenant, details, 1, run)
             )
+
+    def _prune_subscription(self, id_: UUID) -> None:
+        if subscriptions.remove_subscription(self._conn, id_, actor=self._actor).managed:
+            raise ConflictError("it has just become managed; run this again")
 
     def _pop_matching_subscription(
         self, entry: SectionEntry, namesakes: list[Subscription]
@@ -507,7 +525,8 @@ class Plan:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
             details = _describe_subscription_diff(old, secrets, spec, new_fields)
             details += self._imported.doubts(entry, old, spec.endpoint.url)
-            run = partial(self._update_subscription, old, secrets, spec, state)
+            omitted = [name for name in defaults.KEPT_IF_OMITTED if name not in entry.fields]
+            run = partial(self._update_subscription, old, secrets, spec, state, omitted)
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1
             self.generated_secret_count += spec.secret is None and changes_key_type
@@ -559,7 +578,6 @@ class Plan:
         stored_certificate = _pop_unchanged_certificate(fields, secrets)
         conventions = self._ctx.settings.conventions
         if old:
-            fields = {name: getattr(old, name) for name in APPLICATION_FIELDS} | fields
             fields, conventions = defaults.keep_stored(fields, conventions, old)
         spec = parse_subscription_spec(fields, self._endpoint_rules, conventions)
         if old and not old.signature_header and spec.terms.signature_format == old.signature_format:
@@ -596,7 +614,12 @@ class Plan:
             subscriptions.resume_subscription(conn, sub.id, actor=actor)
 
     def _update_subscription(
-        self, old: Subscription, secrets: SubscriptionSecrets, spec: SubscriptionSpec, state: str
+        self,
+        old: Subscription,
+        secrets: SubscriptionSecrets,
+        spec: SubscriptionSpec,
+        state: str,
+        omitted: Iterable[str],
     ) -> Subscription:
         certificate = spec.client_certificate
         change = SubscriptionChange(
@@ -607,7 +630,10 @@ class Plan:
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
         if change != SubscriptionChange(terms=old.options, endpoint=None, headers=None):
-            apply_validated_change(self._ctx, old, replace(change, secret=spec.secret))
+            # Their owners may have changed these since the plan was made.
+            current = subscriptions.lock_subscription(self._conn, old.id)
+            terms = replace(spec.terms, **{name: getattr(current, name) for name in omitted})
+            apply_validated_change(self._ctx, old, replace(change, terms=terms, secret=spec.secret))
         if spec.secret is not None and spec.secret != secrets.secret:
             subscriptions.rotate_signing_secret(
                 self._conn, self._keyring, old.id, secret=spec.secret, actor=self._actor

@@ -71,14 +71,17 @@ def describe_left_behind(ctx: OperationContext, tenant: str | None) -> Iterator[
 def _export_subscriptions(
     ctx: OperationContext, tenant: str | None, recipient: RecipientPublicKey | None
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each subscription's section and fields, with an id only if its name is not unique."""
+    """Yield each subscription's section and fields.
+
+    It has an id if its name is not unique, or if it is managed and so may be removed at any time.
+    """
     keyring = ctx.endpoint_keyring if recipient else None
     subs = snapshot.read_all_subscriptions(ctx.conn, tenant=tenant)
     import_ids = imports.read_import_ids(ctx.conn)
     name_counts = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
         fields = _export_subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
-        if name_counts[sub.tenant, sub.name] > 1:
+        if sub.managed or name_counts[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if sub.id in import_ids:
             fields["import_ids"] = tuple(import_ids[sub.id])

@@ -48,7 +48,8 @@ FIELD_TYPES_BY_SECTION: Final[Mapping[str, Mapping[str, Any]]] = {
     | {"example": "json", "schema": "json", "deprecated": "flag"}
     | {"internal": "flag", "feature": "text"},
     "tenants": {"id": "text", "max_in_flight": "number", "rate_limit_per_second": "number"}
-    | {"name": "text", "contacts": "texts", "features": "texts", "paused": "flag"},
+    | {"name": "text", "contacts": "texts", "features": "texts", "paused": "flag"}
+    | {"max_endpoints": "number"},
     "sources": {"name": "text", "url": "secret", "schema": "text", "keep_seconds": "number"}
     | {"paused": "flag"},
 }

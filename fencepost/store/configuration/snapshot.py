@@ -16,6 +16,7 @@ from fencepost.store.configuration.event_types import (
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.history.audit import require_transaction
 from fencepost.store.queries import load_named_statements
+from fencepost.store.rows import fetch_column
 
 _SQL = load_named_statements("configuration/snapshot.sql")
 
@@ -65,6 +66,11 @@ def read_all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]
 def read_removed_tenant_ids(conn: Connection[Any]) -> set[str]:
     """Return the ids of removed tenants."""
     return {id_ for (id_,) in conn.execute(_SQL.read_removed_tenant_ids)}
+
+
+def read_removed_managed_ids(conn: Connection[Any], ids: list[str]) -> set[str]:
+    """Return those of these ids that belong to managed subscriptions which were removed."""
+    return set(fetch_column(conn, _SQL.read_removed_managed_ids, {"ids": ids}))
 
 
 def list_rotating_ids(conn: Connection[Any], tenant: str | None) -> list[UUID]:

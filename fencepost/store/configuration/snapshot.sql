@@ -11,14 +11,18 @@ SELECT pg_advisory_xact_lock(hashtextextended('fencepost apply ' || current_sche
 
 -- name: read_all_tenant_settings
 SELECT id, CASE WHEN is_name_fixed THEN name END AS name,
-       max_in_flight, rate_limit_per_second, contacts, features, paused_reason IS NOT NULL AS paused
+       max_in_flight, rate_limit_per_second, max_endpoints, contacts, features, paused_reason IS NOT NULL AS paused
   FROM webhook_tenants
  WHERE removed_at IS NULL
-   AND (num_nonnulls(max_in_flight, rate_limit_per_second, paused_reason) > 0 OR contacts || features <> '{}' OR is_name_fixed)
+   AND (num_nonnulls(max_in_flight, rate_limit_per_second, max_endpoints, paused_reason) > 0
+        OR contacts || features <> '{}' OR is_name_fixed)
  ORDER BY id
 
 -- name: read_removed_tenant_ids
 SELECT id FROM webhook_tenants WHERE removed_at IS NOT NULL
+
+-- name: read_removed_managed_ids
+SELECT id::text FROM webhook_subscriptions WHERE managed AND removed_at IS NOT NULL AND id::text = ANY (%(ids)s)
 
 -- name: list_rotating_ids
 SELECT DISTINCT s.id

@@ -63,7 +63,8 @@ from fencepost.subscriptions.states import (
 from fencepost.text import MAX_AUDIT_REASON_LENGTH, check_single_line_text, format_timestamp
 
 MANAGED_MESSAGE: Final = (
-    "This endpoint is managed for you by an integration. Change or disconnect it there."
+    "We manage this endpoint for you, so you cannot change it."
+    " If an integration added it, disconnect it there. Otherwise, contact support."
 )
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
 _SQL = load_named_statements(
@@ -441,20 +442,24 @@ def remove_subscription(
     *,
     actor: str,
     cause: ChangeCause = ChangeCause.OPERATOR,
+    if_config_version: int | None = None,
 ) -> Subscription:
     """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
     replay_changes.end_own_pauses(conn, subscription_id)
     lock_subscription(conn, subscription_id)
     change = find_change(SubscriptionState.REMOVED, cause)
-    removed = _change_state(conn, _SQL.remove_subscription, subscription_id, change)
+    removed = _change_state(
+        conn, _SQL.remove_subscription, subscription_id, change, config_version=if_config_version
+    )
     if removed is None:
         raise NotFoundError(f"There is no subscription {subscription_id}.")
-    _audit_change(conn, "remove", removed, actor, name=removed.name)
+    why = {"reason": GONE_REASON} if cause is ChangeCause.GONE else {}
+    _audit_change(conn, "remove", removed, actor, name=removed.name, **why)
     return removed
 
 
 def _change_state(
-    conn: Connection[Any], statement: str, id_: UUID, change: StateChange, **params: str
+    conn: Connection[Any], statement: str, id_: UUID, change: StateChange, **params: object
 ) -> Subscription | None:
     row = {"sources": list(map(str, change.sources)), "target": change.target}
     return _fetch_subscription(conn, statement, {"id": id_, "cause": change.cause, **row, **params})

@@ -170,6 +170,7 @@ UPDATE webhook_subscriptions s
        updated_at = fencepost_now()
  WHERE id = %(id)s
    AND {subscription_state} = ANY (%(sources)s)                     -- guard: removed once
+   AND config_version = coalesce(%(config_version)s, config_version)   -- guard: not edited meanwhile
 RETURNING {subscription_columns}
 
 -- name: rotate_signing_secret

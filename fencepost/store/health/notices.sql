@@ -8,7 +8,7 @@
 -- name: endpoint_columns
 fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant,
 s.id AS subscription_id, s.name, s.endpoint_masked AS url,
-s.endpoint_origin AS origin
+s.endpoint_origin AS origin, s.managed AS is_managed
 
 -- name: recipients_column
 -- The tenant's other subscriptions that name the notice about subscription s, by its stored type or as it is sent.

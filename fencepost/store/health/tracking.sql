@@ -68,6 +68,7 @@ failures AS MATERIALIZED (
      WHERE e.state = 'FAILED' AND NOT fencepost_is_test(d.event_type)
        -- Ignore failures caused by a worker that stalled or aborted the request: they say nothing about the endpoint.
        AND e.detail ->> 'code' IS DISTINCT FROM 'aborted' AND n.detail ->> 'reason' IS DISTINCT FROM 'stalled'
+       AND n.detail ->> 'reason' IS DISTINCT FROM 'gone'   -- a managed subscription's 410 is no trouble
        AND coalesce(e.detail ->> 'class', 'failed') = ANY (%(causes)s::text[])
 ),
 watched AS MATERIALIZED (

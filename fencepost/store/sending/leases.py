@@ -791,6 +791,8 @@ class SealedEndpoint(SendingOptions):
     config_version: int
     secret_ids: list[UUID]
     secrets_sealed: list[bytes] = field(repr=False)
+    is_managed: bool = False
+    is_removed_by_410: bool = False
     is_tenant_paused: bool = False
     has_tenant: bool = False
     keeps_bodies: bool = False

@@ -910,7 +910,8 @@ SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed,
        s.certificate_sealed, {option_columns},
        s.keeps_bodies, s.config_version, s.state = 'paused' AS is_paused,
-       s.removed_at IS NOT NULL AS is_removed,
+       s.removed_at IS NOT NULL AS is_removed, s.managed AS is_managed,
+       s.removed_at IS NOT NULL AND s.stop_cause IS NOT DISTINCT FROM 'gone' AS is_removed_by_410,
        {has_paused_tenant} AS is_tenant_paused,
        coalesce(s.tenant, '*') <> '*' AS has_tenant, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k

@@ -26,6 +26,7 @@ from fencepost.store.queries import (
     fetch_all_with_raw_cursor,
 )
 from fencepost.store.rows import fetch_all
+from fencepost.store.sending.gone import GoneEndpoint
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.subscriptions.states import ChangeCause
 
@@ -56,6 +57,7 @@ class LeaseOutcome:
         response: the encrypted response, if it is to be stored.
         is_ours: the failure was local, so the attempt does not count.
         pauses: the response pauses the subscription.
+        removes: the managed subscription that the response removes. It uses no attempt.
         was_aborted: the lease was lost while the request was open, and no response arrived.
         postponed_seconds: how long a success waited for a larger batch. Its trail row is dated
             back by that, so that the wait does not count as the receiver's time.
@@ -76,6 +78,7 @@ class LeaseOutcome:
     pauses: bool = False
     was_aborted: bool = False
     postponed_seconds: float = 0.0
+    removes: GoneEndpoint | None = None
 
 
 @dataclass(slots=True)
@@ -188,7 +191,7 @@ def _transition_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]
         ),
         "delays": encode_float_array(delays),
         "postponed": encode_float_array(item.postponed_seconds for item in settlements),
-        "refunds": encode_bigint_array(item.is_ours for item in settlements),
+        "refunds": encode_bigint_array(item.is_ours or bool(item.removes) for item in settlements),
         "pauses": encode_bool_array(item.pauses for item in settlements),
         "notes": encode_text_array(intended_writes),
     }
