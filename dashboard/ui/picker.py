@@ -1,7 +1,7 @@
 """Choosing event types from the catalogue: the data and form of ``_event_types.html``."""
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,10 +12,18 @@ from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.deliveries.grouping import group_by
 from fencepost.errors import InvalidInputError
+from fencepost.events import TENANT_WILDCARD
 from fencepost.store.configuration.event_types import list_event_type_summaries
 from fencepost.store.configuration.typos import unknown_event_type_warnings
 
 _MAX_TYPES_TO_EXPAND_ALL: Final = 30
+_APP_EVENTS: Final = {
+    "fencepost.app.*": "All of this group, including future types.",
+    "fencepost.app.endpoint.added": "An endpoint was added.",
+    "fencepost.app.endpoint.changed": "An endpoint's settings or state changed.",
+    "fencepost.app.endpoint.removed": "An endpoint was removed, alone or with its tenant.",
+    "fencepost.app.delivery.dead_lettered": "A delivery became a dead letter.",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +88,14 @@ class EventTypePickerState:
     warned: str
     is_short: bool
     notices: str | None  # the pattern by which a customer chooses notices, which * leaves out
+    app_events: Mapping[str, str]  # what an operator may choose besides, each with its meaning
 
     def is_group_expanded(self, group: EventTypeGroup) -> bool:
         """Return whether a group starts unfolded."""
         return self.is_short or not group.checkbox_values.isdisjoint(self.chosen)
 
 
-def build_picker_state(saved: str) -> EventTypePickerState:
+def build_picker_state(saved: str, tenant: str | None) -> EventTypePickerState:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
     groups = event_type_groups()
     chosen = request.form.getlist("picked") if request.method == "POST" else saved.split()
@@ -96,6 +105,8 @@ def build_picker_state(saved: str) -> EventTypePickerState:
     checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
     if notices := _notices_pattern():
         checkbox_values |= {"*", notices}
+    app_events = _APP_EVENTS if tenant in (None, TENANT_WILDCARD) else {}
+    checkbox_values.update(app_events)
     return EventTypePickerState(
         groups,
         set(chosen),
@@ -103,6 +114,7 @@ def build_picker_state(saved: str) -> EventTypePickerState:
         warned=g.get("warned", request.form.get("warned", "")),
         is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_TO_EXPAND_ALL,
         notices=notices,
+        app_events=app_events,
     )
 
 
@@ -128,7 +140,7 @@ def read_submitted_patterns(saved: str = "") -> str:
     if not picked and not typed and saved != "*":
         raise InvalidInputError("event_types", "Choose at least one event type, or * for all.")
     if "*" in picked:
-        picked = [each for each in picked if each in {"*", _notices_pattern()}]
+        picked = [each for each in picked if each in {"*", _notices_pattern(), *_APP_EVENTS}]
     return " ".join(picked + typed)
 
 

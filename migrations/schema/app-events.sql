@@ -97,7 +97,7 @@ BEGIN
     IF NOT webhook_has_app_subscriber(event_type) OR NEW.event_type LIKE 'fencepost.%' AND NEW.tenant IS NULL THEN
         RETURN NULL;
     END IF;
-    -- This transaction may have gone on to discard it.
+    -- A test or a filtered delivery is discarded as it dies, and this transaction may have gone on to discard any other.
     IF (SELECT d.discarded_at IS NULL FROM webhook_deliveries d WHERE d.id = NEW.id) IS NOT TRUE THEN
         RETURN NULL;
     END IF;

@@ -90,7 +90,7 @@ CREATE TRIGGER webhook_deliveries_legal_values AFTER UPDATE OF budget_start, id,
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values;
 CREATE TRIGGER webhook_deliveries_replayed AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN (((old.replay_id IS NOT NULL) AND (new.worker_id IS NULL) AND ((new.current_state <> old.current_state) OR (new.replay_id IS DISTINCT FROM old.replay_id)))) EXECUTE FUNCTION webhook_note_replayed();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_replayed;
-CREATE CONSTRAINT TRIGGER webhook_deliveries_tell_dead AFTER UPDATE OF dead_at ON webhook_deliveries DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((new.dead_at IS NOT NULL) AND (old.dead_at IS NULL) AND (new.discarded_at IS NULL) AND ((old.worker_id IS NOT NULL) OR ((new.dead_reason = 'replay_stopped'::text) AND (new.updated_at >= old.updated_at))))) EXECUTE FUNCTION webhook_tell_of_dead_letter();
+CREATE CONSTRAINT TRIGGER webhook_deliveries_tell_dead AFTER UPDATE OF dead_at ON webhook_deliveries DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((new.dead_at IS NOT NULL) AND ((old.worker_id IS NOT NULL) OR ((new.dead_reason = 'replay_stopped'::text) AND (new.updated_at >= old.updated_at))))) EXECUTE FUNCTION webhook_tell_of_dead_letter();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_tell_dead;
 CREATE TRIGGER webhook_durable BEFORE UPDATE OF attempt_count, last_status ON webhook_deliveries FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_durable;

@@ -90,17 +90,6 @@ END $$;
 CREATE TRIGGER webhook_subscriptions_version BEFORE INSERT OR UPDATE ON webhook_subscriptions
     FOR EACH ROW EXECUTE FUNCTION webhook_keep_version();
 
-CREATE FUNCTION webhook_note_actor() RETURNS trigger
-    LANGUAGE plpgsql
-    AS $$
-BEGIN
-    PERFORM pg_catalog.set_config('fencepost.actor', NEW.actor, true);
-    RETURN NULL;
-END $$;
-
-CREATE TRIGGER webhook_operator_actions_actor AFTER INSERT ON webhook_operator_actions
-    FOR EACH ROW EXECUTE FUNCTION webhook_note_actor();
-
 CREATE FUNCTION webhook_publish_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) RETURNS void
     LANGUAGE plpgsql
     AS $$
@@ -158,7 +147,7 @@ CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_added AFTER INSERT ON webho
 CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_changed AFTER UPDATE ON webhook_subscriptions
     DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.version <> OLD.version) EXECUTE FUNCTION webhook_tell_of_endpoint();
 
-CREATE FUNCTION webhook_tell_of_dead_letter() RETURNS trigger
+CREATE OR REPLACE FUNCTION webhook_tell_of_dead_letter() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path FROM CURRENT
     SET enable_seqscan TO 'off'
@@ -172,7 +161,7 @@ BEGIN
     IF NOT webhook_has_app_subscriber(event_type) OR NEW.event_type LIKE 'fencepost.%' AND NEW.tenant IS NULL THEN
         RETURN NULL;
     END IF;
-    -- This transaction may have gone on to discard it.
+    -- A test or a filtered delivery is discarded as it dies, and this transaction may have gone on to discard any other.
     IF (SELECT d.discarded_at IS NULL FROM webhook_deliveries d WHERE d.id = NEW.id) IS NOT TRUE THEN
         RETURN NULL;
     END IF;
@@ -190,11 +179,3 @@ BEGIN
             'reason', NEW.dead_reason, 'status', NEW.last_status)));
     RETURN NULL;
 END $$;
-
--- Only a statement that sets dead_at evaluates the condition, which claims and plain successes do not.
--- A stopped replay puts a dead letter back with its former updated_at. That is no new death.
-CREATE CONSTRAINT TRIGGER webhook_deliveries_tell_dead AFTER UPDATE OF dead_at ON webhook_deliveries
-    DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
-    WHEN (NEW.dead_at IS NOT NULL AND OLD.dead_at IS NULL AND NEW.discarded_at IS NULL
-          AND (OLD.worker_id IS NOT NULL OR NEW.dead_reason = 'replay_stopped' AND NEW.updated_at >= OLD.updated_at))
-    EXECUTE FUNCTION webhook_tell_of_dead_letter();

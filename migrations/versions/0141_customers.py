@@ -35,7 +35,7 @@ _ERASE_FROM_AUDIT_LOG: Final = """
 
 def upgrade() -> None:
     """The functions come first, so that a removal by 0.8.0 erases as much from now on."""
-    conn = execute_sql("0141_removal.sql")
+    conn = execute_sql("0141_removal.sql", "0141_actor.sql")
     _commit(conn)
     _give_guest_logins_their_tenant(conn)
     execute_sql("0141_recreated.sql")

@@ -1,7 +1,7 @@
 """A replay follows what is sent: it gets a queue, and each of its parts counts its own outcomes.
 
 Locks: ACCESS EXCLUSIVE on replays, their parts and their outcomes, for catalog changes. Then the
-parts of one replay at a time.
+parts of one replay at a time. Then SHARE ROW EXCLUSIVE on deliveries, to add a trigger.
 """
 
 from typing import Final
@@ -24,3 +24,5 @@ def upgrade() -> None:
     for replay_id in fetch_column(conn, _LIST_STARTED):
         conn.commit()
         execute_sql().execute("SELECT webhook_count_replay_parts(%s)", (replay_id,))
+    conn.commit()
+    execute_sql("0142_dead_letters.sql")

@@ -150,6 +150,7 @@ _TENANTS: Final = (
     "tests/dashboard/access/test_foreign_ids.py",
 )
 _CONDITIONS: Final = ("tests/migrations/test_trigger_conditions.py",)
+_APP_EVENTS: Final = ("tests/subscriptions/test_app_events.py",)
 _TESTS_BY_TRIGGER: Final = {
     "webhook_discards_rule": _CONDITIONS,
     "webhook_subscriptions_was_off": _CONDITIONS,
@@ -185,6 +186,11 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_subscriptions_off": ("tests/dashboard/views/test_off.py",),
     "webhook_sequence": ("tests/system/guest/test_schema_objects.py",),
     "webhook_operator_actions_doorbell": ("tests/system/guest/test_costs.py",),
+    "webhook_subscriptions_version": _APP_EVENTS,
+    "webhook_subscriptions_tell_added": _APP_EVENTS,
+    "webhook_subscriptions_tell_changed": _APP_EVENTS,
+    "webhook_deliveries_tell_dead": _APP_EVENTS,
+    "webhook_operator_actions_actor": _APP_EVENTS,
     "webhook_tenants_forget_answers": ("tests/dashboard/api/test_idempotency_keys.py",),
 }
 

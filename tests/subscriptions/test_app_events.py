@@ -3,17 +3,21 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import patch
 from uuid import UUID
 
 import psycopg
 import pytest
 
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.models import AttemptResult
 from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.rewrapping import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
 from fencepost.store.connections import connect
+from fencepost.store.sending import leases
 from support.dashboard import form_token
 from support.factories import make_subscription
 from support.waiting import eventually
@@ -245,14 +249,18 @@ def test_a_change_that_commits_beside_a_new_subscriber_is_listed_or_told(site, d
 
 
 def test_each_death_is_told_but_no_test_and_no_discard(site):
-    id_ = site.subscribe(name="orders", tenant="acme", max_attempts=1)
-    site.statuses["orders"] = 503
+    id_ = site.subscribe(name="orders", tenant="acme", max_attempts=2)
+    site.statuses["orders"] = 404
+    site.calls.patch(f"/subscriptions/{id_}", json={"no_retry_statuses": [404]})
     site.publish()
     site.send()
     assert site.count_events() == 0
 
     site.listen()
+    site.statuses["orders"] = 503
     event_id = site.publish()
+    assert site.heard() == []
+    site.simulation.wait(3600)
     (event,) = site.heard()
     delivery_id = event["delivery"]["id"]
     assert (event["type"], event["tenant"], event["endpoint"]["id"]) == (DEAD, "acme", id_)
@@ -272,7 +280,7 @@ def test_each_death_is_told_but_no_test_and_no_discard(site):
     site.statuses["orders"] = 410
     site.calls.call("POST", f"/deliveries/{delivery_id}/replay", json={})
     events = site.heard()
-    assert sorted(brief(events)) == [("changed", 2, "paused"), ("dead_lettered", 2, "paused")]
+    assert sorted(brief(events)) == [("changed", 3, "paused"), ("dead_lettered", 3, "paused")]
     assert all(each["actor"].startswith("worker ") for each in events)
 
     site.calls.call("POST", f"/deliveries/{delivery_id}/discard", json={"reason": "old"})
@@ -297,3 +305,93 @@ def test_a_failing_subscriber_alerts_and_is_replayed_and_causes_no_loop(site):
     for delivery in site.api_list(f"/deliveries?sub={app}&state=DLQ"):
         site.calls.call("POST", f"/deliveries/{delivery['id']}/replay", json={})
     assert len(site.heard()) == 6
+
+
+def test_rotating_the_keys_is_no_change(site, environ):
+    site.listen()
+    site.subscribe(name="orders", tenant="acme", headers={"X-Key": "hush"})
+    site.heard()
+    keys = environ()["FENCEPOST_ENDPOINT_KEYS"]
+    ring = Keyring.parse(f"{Keyring.generate_key_setting()},{keys}")
+    kinds = [each for each in REWRAPPABLE_DATA_KINDS if each.name in {"endpoint URLs", "headers"}]
+    assert (
+        sum(batch.done for kind in kinds for batch in rewrap_in_batches(site.db, ring, kind)) == 3
+    )
+    assert site.count_events() == 2
+
+
+def test_an_abandoned_delivery_is_told(site):
+    site.subscribe(name="orders", tenant="acme", max_attempts=1)
+    site.listen()
+    site.publish()
+    site.simulation.crash(site.simulation.start_requests())
+    site.simulation.wait(3600)
+    with patch("fencepost.deliveries.crashes.backoff_after_lease_expiry", return_value=None):
+        assert leases.reclaim_expired_leases(site.db, worker_id="reaper")
+
+    (event,) = site.heard()
+    assert (event["delivery"]["reason"], event["delivery"]["status"]) == ("crash_loop", None)
+
+
+def test_a_stopped_replay_tells_only_of_new_dead_letters(site):
+    site.publish()
+    site.send()
+    site.simulation.wait(1)
+    id_ = site.subscribe(name="orders", tenant="acme", max_attempts=1)
+    site.statuses["orders"] = 503
+    site.publish()
+    site.send()
+    site.listen()
+
+    def hand_over_and_cancel(path, **body):
+        """Return the number of dead letters before and after the cancel."""
+        replay = f"/replays/{site.calls.post(path, json=body, status=201)['id']}"
+        counts = []
+        for step, fields in {"start": {"reason": "fixed"}, "cancel": {}}.items():
+            site.calls.post(f"{replay}/{step}", json=fields)
+            site.simulation.wait(1)
+            site.simulation.feed_replays()
+            counts.append(len(site.api_list(f"/deliveries?sub={id_}&state=DLQ")))
+        return counts
+
+    assert hand_over_and_cancel("/replays", filter={"sub": [id_]}) == [0, 1]
+    assert site.heard() == []
+
+    assert hand_over_and_cancel(f"/subscriptions/{id_}/backfill", since="-1h") == [1, 2]
+    (event,) = site.heard()
+    assert event["delivery"]["reason"] == "replay_stopped"
+
+
+def test_no_hold_stops_them_and_only_a_subscriber_is_backfilled(site):
+    everything = site.subscribe(name="all", tenant="*", event_types=["*", "fencepost.*"])
+    app = site.listen()
+    site.calls.post("/holds", json={"reason": "a bad release"})
+    site.subscribe(name="orders", tenant="acme")
+    assert len(site.heard()) == 1
+
+    site.calls.post(f"/subscriptions/{app}/pause", json={"off": True})
+    site.subscribe(name="more", tenant="acme")
+    site.send()
+    site.simulation.wait(60)
+    site.calls.post(f"/subscriptions/{app}/resume", json={})
+    site.heard()
+
+    def draft(id_):
+        return site.calls.post(f"/subscriptions/{id_}/backfill", json={"since": "-1h"}, status=201)
+
+    assert draft(everything)["eligible"] == 0
+    site.calls.post(f"/replays/{draft(app)['id']}/start", json={"reason": "it was off"})
+    assert "more" in [each["endpoint"]["name"] for each in site.heard()]
+
+
+def test_the_form_offers_them_to_operators_only(site):
+    assert 'data-testid="app-events"' not in site.person("acme").read("/subscriptions/new")
+    operator = site.person(None)
+    page = operator.read("/subscriptions/new")
+    assert f'value="{DEAD}"' in page
+    fields = {"name": "app", "url": "http://127.0.0.1/app", "picked": [DEAD]}
+    operator.submit(Form("/subscriptions", fields, ""), csrf_token=form_token(page))
+
+    (added,) = site.api("/subscriptions")["data"]
+    assert (added["event_types"], added["retry_preset"]) == ([DEAD], "three-days")
+    assert f'value="{DEAD}" checked' in operator.read(f"/subscriptions/{added['id']}/edit")
