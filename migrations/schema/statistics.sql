@@ -167,12 +167,12 @@ GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollup_progress TO fencepo
 
 
 -- Deliveries counted by outcome, at the time of their creation. The nil UUID stands for all, and '' for no tenant.
---   minutes  the length of a slot: a row has ten minutes, a day's hours or a month's days, in UTC
+--   minutes  the length of a slot: a row has ten minutes, a day's hours, a month's days or a year's months (43200), in UTC
 --   slots    the numbers of the slots that have counts, from 0 and in order
 --   totals   for each of those, how many had arrived, had failed and were open from the row's start to the slot's end
 CREATE TABLE webhook_outcomes (
     starts_at timestamp with time zone NOT NULL,
-    minutes smallint NOT NULL,
+    minutes integer NOT NULL,
     tenant text NOT NULL COLLATE pg_catalog."C",
     subscription_id uuid NOT NULL,
     slots smallint[] NOT NULL,
@@ -262,7 +262,8 @@ BEGIN
         ),
         by_slot AS (
             SELECT l.starts_at, l.minutes, w.tenant, w.subscription_id,
-                   div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes)::smallint AS slot,
+                   CASE l.minutes WHEN 43200 THEN extract(month FROM m.minute AT TIME ZONE 'UTC') - 1
+                                  ELSE div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes) END::smallint AS slot,
                    sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
               FROM kept m
              CROSS JOIN LATERAL (VALUES (m.tenant, m.subscription_id),
@@ -270,7 +271,8 @@ BEGIN
              CROSS JOIN LATERAL (
                    VALUES (1, date_bin('10 minutes', m.minute, 'epoch'), (SELECT fencepost_now() - interval '27 hours')),
                           (60, date_trunc('day', m.minute, 'UTC'), (SELECT expired_upto - interval '24 hours' FROM webhook_rollup_progress)),
-                          (1440, date_trunc('month', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
+                          (1440, date_trunc('month', m.minute, 'UTC'), '-infinity'),
+                          (43200, date_trunc('year', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
              WHERE l.starts_at > l.expired_upto
              GROUP BY 1, 2, 3, 4, 5
         ),

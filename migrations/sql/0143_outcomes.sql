@@ -1,7 +1,7 @@
 -- No column but the key is indexed, and pages keep room, so that the rollup's updates are heap-only.
 CREATE TABLE webhook_outcomes (
     starts_at timestamptz NOT NULL,
-    minutes smallint NOT NULL,
+    minutes integer NOT NULL,
     tenant text COLLATE "C" NOT NULL,
     subscription_id uuid NOT NULL,
     slots smallint[] NOT NULL,
@@ -88,7 +88,8 @@ BEGIN
         ),
         by_slot AS (
             SELECT l.starts_at, l.minutes, w.tenant, w.subscription_id,
-                   div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes)::smallint AS slot,
+                   CASE l.minutes WHEN 43200 THEN extract(month FROM m.minute AT TIME ZONE 'UTC') - 1
+                                  ELSE div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes) END::smallint AS slot,
                    sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
               FROM kept m
              CROSS JOIN LATERAL (VALUES (m.tenant, m.subscription_id),
@@ -96,7 +97,8 @@ BEGIN
              CROSS JOIN LATERAL (
                    VALUES (1, date_bin('10 minutes', m.minute, 'epoch'), (SELECT fencepost_now() - interval '27 hours')),
                           (60, date_trunc('day', m.minute, 'UTC'), (SELECT expired_upto - interval '24 hours' FROM webhook_rollup_progress)),
-                          (1440, date_trunc('month', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
+                          (1440, date_trunc('month', m.minute, 'UTC'), '-infinity'),
+                          (43200, date_trunc('year', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
              WHERE l.starts_at > l.expired_upto
              GROUP BY 1, 2, 3, 4, 5
         ),

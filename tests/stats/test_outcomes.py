@@ -185,6 +185,8 @@ def test_march_keeps_its_counts_for_13_months_and_says_what_else_is_gone(records
     deliver(conn, dead)
     assert ask_on(425)["outcomes"]["arrived"] == 5  # 30 April of the next year, or a day before
     assert ask_on(430)["outcomes"] is None
+    assert not conn.execute("SELECT FROM webhook_outcomes WHERE minutes <= 1440").rowcount
+    expire(conn, march + 730 * DAY)
     assert not conn.execute("SELECT FROM webhook_outcomes").rowcount
 
 

@@ -2,14 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import accumulate
 from typing import Any
 from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.stats.figures import DAY, HOUR, MINUTE, TimeWindow, round_down_to_period
+from fencepost.stats.figures import DAY, MINUTE, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import Outcomes, start_of_month
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics.outcomes import read_outcomes
@@ -41,6 +41,19 @@ _FILL = """
                   array_agg(ARRAY[w.arrived * n * p.minutes / 60, w.failed * n * p.minutes / 60, 0]::bigint[]) AS totals
              FROM generate_series(1, ceil(extract(epoch FROM p.ends_at - p.starts_at) / 60 / p.minutes)::int) n) a
 """  # noqa: E501
+_FILL_YEARS = """
+    INSERT INTO webhook_outcomes
+    SELECT year, 43200, tenant, subscription_id,
+           array_agg(slot ORDER BY slot), array_agg(totals ORDER BY slot)
+      FROM (SELECT date_trunc('year', starts_at) AS year, tenant, subscription_id,
+                   extract(month FROM starts_at) - 1 AS slot,
+                   ARRAY[sum(totals[cardinality(slots)][1]) OVER so_far,
+                         sum(totals[cardinality(slots)][2]) OVER so_far, 0] AS totals
+              FROM webhook_outcomes WHERE minutes = 1440
+            WINDOW so_far AS (PARTITION BY date_trunc('year', starts_at), subscription_id
+                              ORDER BY starts_at)) m
+     GROUP BY year, tenant, subscription_id
+"""
 
 
 def add_outcomes(conn: Connection[Any], counts: Iterable[tuple[UUID, datetime, Outcomes]]) -> None:
@@ -48,14 +61,15 @@ def add_outcomes(conn: Connection[Any], counts: Iterable[tuple[UUID, datetime, O
     tenants = dict(list(conn.execute("SELECT id, nullif(tenant, '*') FROM webhook_subscriptions")))
     rows = defaultdict(lambda: defaultdict(Outcomes))
     for sub, at, outcomes in counts:
-        starts = {
-            MINUTE: round_down_to_period(at, 10 * MINUTE),
-            HOUR: round_down_to_period(at, DAY),
-            DAY: start_of_month(at),
-        }
-        for length, start in starts.items():
+        month, in_utc = start_of_month(at), at.astimezone(UTC)
+        for minutes, start, slot in (
+            (1, round_down_to_period(at, 10 * MINUTE), in_utc.minute % 10),
+            (60, round_down_to_period(at, DAY), in_utc.hour),
+            (1440, month, in_utc.day - 1),
+            (43200, month.replace(month=1), in_utc.month - 1),
+        ):
             for whose in ((tenants[sub] or "", sub), ("", ALL_SUBSCRIPTIONS_ID)):
-                rows[start, length // MINUTE, *whose][(at - start) // length] += outcomes
+                rows[start, minutes, *whose][slot] += outcomes
     with conn.cursor() as cur:
         cur.executemany(_ADD, [(*key, *_running_totals(row)) for key, row in rows.items()])
 
@@ -71,6 +85,7 @@ def fill_outcomes(conn: Connection[Any], months: int = 13) -> None:
     with conn.transaction():
         conn.execute("SET LOCAL TimeZone = 'UTC'")
         conn.execute(_FILL, {"months": months, "all": ALL_SUBSCRIPTIONS_ID})
+        conn.execute(_FILL_YEARS)
     conn.execute("ANALYZE webhook_outcomes")
 
 

@@ -40,7 +40,8 @@ _SQL = load_named_statements("statistics/outcomes.sql")
 type TenantOrder = Literal["tenant", "deliveries", "success_rate", "failed"]
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
-_ROW_LENGTH_BY_SLOT_LENGTH: Final = {MINUTE: 10 * MINUTE, HOUR: DAY}
+_MONTH: Final = 30 * DAY
+"""The length under which slots of a calendar month are stored."""
 
 
 class _SlotRange(NamedTuple):
@@ -160,8 +161,10 @@ def _slot_params(conn: Connection[Any], windows: Sequence[TimeWindow]) -> dict[s
         if since >= part.until:
             continue
         until = round_up_to_period(part.until, MINUTE)
-        if until > known.now:  # the rest of today is empty, and a whole day takes fewer rows
+        if until > known.now:  # the future is empty, and a whole day or month takes fewer rows
             until = read_upto = round_up_to_period(until, DAY)
+            if since <= start_of_month(known.now):
+                until = read_upto = start_of_month(known.now, 1)
         ranges += [(step, each) for each in _split_into_slots(since, until)]
     return {
         "steps": encode_bigint_array(step for step, _ in ranges),
@@ -175,18 +178,27 @@ def _slot_params(conn: Connection[Any], windows: Sequence[TimeWindow]) -> dict[s
 def _split_into_slots(since: datetime, until: datetime) -> Iterator[_SlotRange]:
     """Cover whole minutes with the longest slots that fit."""
     while since < until:
-        length = next(
-            each
-            for each in (DAY, HOUR, MINUTE)
-            if round_down_to_period(since, each) == since and since + each <= until
-        )
-        if length == DAY:
-            starts_at, ends_at = start_of_month(since), start_of_month(since, 1)
+        if since == start_of_month(since) and start_of_month(since, 1) <= until:
+            year = since.replace(month=1)
+            end = min(start_of_month(year, 12), start_of_month(until))
+            yield _SlotRange(_MONTH, year, since.month - 1, (end - DAY).month - 1)
         else:
-            starts_at = round_down_to_period(since, _ROW_LENGTH_BY_SLOT_LENGTH[length])
-            ends_at = starts_at + _ROW_LENGTH_BY_SLOT_LENGTH[length]
-        end = min(ends_at, round_down_to_period(until, length))
-        yield _SlotRange(
-            length, starts_at, (since - starts_at) // length, (end - starts_at) // length - 1
-        )
+            length = next(
+                each
+                for each in (DAY, HOUR, MINUTE)
+                if round_down_to_period(since, each) == since and since + each <= until
+            )
+            row = _row_window(since, length)
+            end = min(row.until, round_down_to_period(until, length))
+            first, last = (since - row.since) // length, (end - row.since) // length - 1
+            yield _SlotRange(length, row.since, first, last)
         since = end
+
+
+def _row_window(at: datetime, slot_length: timedelta) -> TimeWindow:
+    """Return the time that is covered by the row which has this minute, hour or day."""
+    if slot_length == DAY:
+        return TimeWindow(start_of_month(at), start_of_month(at, 1))
+    length = DAY if slot_length == HOUR else 10 * MINUTE
+    since = round_down_to_period(at, length)
+    return TimeWindow(since, since + length)

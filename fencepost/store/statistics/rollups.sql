@@ -515,7 +515,8 @@ gone AS (
           FROM webhook_rollup_progress p
          CROSS JOIN LATERAL (VALUES (1, %(minutes_before)s - interval '1 hour'),
                                     (60, greatest(date_trunc('day', p.expired_upto, 'UTC'), %(days_before)s)),
-                                    (1440, %(days_before)s)) AS l(minutes, before)
+                                    (1440, %(days_before)s),
+                                    (43200, date_trunc('year', %(days_before)s, 'UTC'))) AS l(minutes, before)
          CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_outcomes o
                               WHERE o.minutes = l.minutes AND o.starts_at < l.before OFFSET 0) o
          LIMIT %(batch)s))
