@@ -1,7 +1,5 @@
 """Exporting deliveries as CSV."""
 
-import csv
-import io
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
@@ -22,18 +20,15 @@ from fencepost.dashboard.ui.presentation import format_time_to_millisecond
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.models import Delivery
+from fencepost.spreadsheets import BYTE_ORDER_MARK, format_csv_lines
 from fencepost.store.history import deliveries
 from fencepost.store.lists import resolve_relative_times
-from fencepost.text import escape_multiline_text
 
 MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
 EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
 # If counting an export's rows takes longer than this, the CSV file's name omits the total.
 _EXPORT_COUNT_TIMEOUT: Final = "500 ms"
 _UNREACHABLE_COUNT_CAP: Final = 2**62
-# Characters that can start a spreadsheet formula. Excel also accepts their full-width forms.
-_SPREADSHEET_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001
-_BYTE_ORDER_MARK: Final = "\ufeff"  # makes Excel read the CSV as UTF-8, not the locale's encoding
 _CSV_COLUMNS: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
     "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at", "tenant",
@@ -57,27 +52,10 @@ def export_deliveries_as_csv(scope: DeliveryFilter, *, name: str) -> Response:
 
 def csv_download_response(parts: Iterable[str], *, name: str) -> Response:
     """Return chunks from ``format_csv_lines`` as a download called ``<name>.csv``."""
-    response = Response(chain([_BYTE_ORDER_MARK], parts), content_type="text/csv; charset=utf-8")
+    response = Response(chain([BYTE_ORDER_MARK], parts), content_type="text/csv; charset=utf-8")
     response.headers["Content-Disposition"] = f'attachment; filename="{name}.csv"'
     response.headers["Cache-Control"] = "no-store"
     return response
-
-
-def format_csv_lines(rows: Iterable[Iterable[object]]) -> str:
-    """Format rows as RFC 4180 CSV, with CRLF line endings."""
-    text = io.StringIO()
-    csv.writer(text).writerows(map(escape_csv_cell, row) for row in rows)
-    return text.getvalue()
-
-
-def escape_csv_cell(value: object) -> str:
-    """Escape a cell against spreadsheet formulas and terminal control sequences."""
-    text = "" if value is None else escape_multiline_text(str(value))
-    return (
-        f"'{text}"
-        if isinstance(value, str) and text.startswith(_SPREADSHEET_FORMULA_PREFIXES)
-        else text
-    )
 
 
 def _count_matches_exactly(scope: DeliveryFilter) -> int | None:

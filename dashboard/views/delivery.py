@@ -19,7 +19,7 @@ from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.aftermath import read_aftermath
 from fencepost.dashboard.ui.exchange import HttpExchange, build_http_exchange
-from fencepost.dashboard.ui.export import csv_download_response, format_csv_lines
+from fencepost.dashboard.ui.export import csv_download_response
 from fencepost.dashboard.ui.htmx import (
     is_htmx_fragment_request,
     redirect_after_post,
@@ -47,6 +47,7 @@ from fencepost.errors import (
 )
 from fencepost.models import ErrorClass
 from fencepost.shapes import convert
+from fencepost.spreadsheets import format_csv_lines
 from fencepost.store.history import timelines
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from fencepost.store.history.events import (

@@ -11,6 +11,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import export
+from fencepost.spreadsheets import escape_csv_cell
 from fencepost.store.statistics import dead_groups
 from fencepost.worker.worker import Worker
 from support.commands import Commands
@@ -277,16 +278,16 @@ def test_truncated_export_has_the_row_counts_in_its_filename(
 @pytest.mark.bad_input(89)
 @pytest.mark.parametrize("text", ["=1", "+1", "-1", "@x", "\tx", "\rx", "＝1"])  # noqa: RUF001
 def test_csv_cell_that_looks_like_a_formula_is_escaped(text: str) -> None:
-    assert export.escape_csv_cell(text) == f"'{text}"
+    assert escape_csv_cell(text) == f"'{text}"
 
 
 @pytest.mark.parametrize("value", ["a=1", "", None, 503, -1, "Käse 👩‍👩‍👧"])
 def test_ordinary_csv_cell_is_unchanged(value: object) -> None:
-    assert export.escape_csv_cell(value) == ("" if value is None else str(value))
+    assert escape_csv_cell(value) == ("" if value is None else str(value))
 
 
 def test_control_characters_in_a_csv_cell_are_escaped() -> None:
-    assert export.escape_csv_cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
+    assert escape_csv_cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
 
 
 @pytest.mark.slow
