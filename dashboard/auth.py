@@ -355,9 +355,9 @@ def _actor_from_bearer_token(header: str) -> Actor | None:
 
 
 def _required_token_scope() -> str:
-    """Return the token scope for this request, which is the first segment of its path."""
+    """Return the token scope for this request, which is the subject that begins its path."""
     rule = "" if request.url_rule is None else request.url_rule.rule
-    return rule.removeprefix("/api/v1").strip("/").partition("/")[0]
+    return rule.removeprefix("/api/v1").removeprefix("/reports").strip("/").partition("/")[0]
 
 
 def _is_operator_only_route() -> bool:

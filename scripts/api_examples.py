@@ -160,6 +160,7 @@ def _operate(call: Recorder) -> None:
     call("POST tenants/{tenant}/end-sessions", {"user": "u17"})
     call.site.run_worker()
     call("GET stats?from=-1h")
+    call("GET reports/tenants?month=2026-03")
     for path in ("stats/steps?from=-23m", "tenants", "tenants/{tenant}", "workers"):
         call(f"GET {path}")
     for path in ("keys", "/healthz", "/readyz", "/statusz", "/metrics", "/openapi.json"):

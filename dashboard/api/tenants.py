@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from flask import g
+from flask import g, request
 
 from fencepost import operations as ops
 from fencepost import shapes
@@ -27,6 +27,7 @@ from fencepost.shapes.convert import (
     detailed_tenant_json,
     json_from_attributes,
     tenant_json,
+    tenant_report_json,
     waiting_deliveries_json,
 )
 from fencepost.store.configuration import tenants
@@ -50,6 +51,18 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
     return paginated_response(
         page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants"
     )
+
+
+@blueprint.get("/reports/tenants")
+@requires_role("viewer")
+@accepts_query_parameters(shapes.ReportQuery)
+def report_on_tenants() -> shapes.TenantReport:
+    """Get every tenant's deliveries and success rate in a calendar month.
+
+    A delivery counts in the month in which it was created, so a later retry or replay can still
+    raise that month's rate. A token with scopes needs `tenants`.
+    """
+    return tenant_report_json(ops.reports.report_on_month(ctx, request.args.get("month")))
 
 
 @blueprint.post("/tenants")

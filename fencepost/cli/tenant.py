@@ -17,6 +17,7 @@ from fencepost.access.identities import (
 from fencepost.cli import health_words
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
+from fencepost.cli.tenant_report import report_command
 from fencepost.cli.terminal import (
     combine_options,
     json_option,
@@ -115,6 +116,9 @@ def tenant_command() -> None:
 
     TENANT is your application's id for the customer. It needs no registration.
     """
+
+
+tenant_command.add_command(report_command)
 
 
 @tenant_command.command("list", examples=("fencepost tenant list",))

@@ -570,6 +570,10 @@ class Tenants(_ApiResourceBase):
         """List tenants by id, without removed ones."""
         return self._api.list(shapes.Tenant, "tenants")
 
+    def report(self, *, month: str | None = None) -> shapes.TenantReport:
+        """Return all tenants' deliveries in a month such as ``2026-10``, or in the last one."""
+        return self._api.get(shapes.TenantReport, "reports", "tenants", month=month)
+
     def get(self, tenant: OwnId) -> shapes.DetailedTenant:
         """Return a tenant with its backlog and failures, or the progress of its removal."""
         return self._api.get(shapes.DetailedTenant, *self._url_path_segments(tenant))

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         payloads,
         plans,
         publishing,
+        reports,
         sources,
         subscriptions,
         tenants,
@@ -38,8 +39,8 @@ if TYPE_CHECKING:
 __all__ = [
     "accounts", "audit", "bulk", "counted", "dead_letters", "deliveries", "event_log",
     "event_types", "health", "holds", "incidents", "logins", "losses", "mail", "pauses",
-    "payloads", "plans", "publishing", "sources", "subscriptions", "tenants", "tokens", "users",
-    "workers",
+    "payloads", "plans", "publishing", "reports", "sources", "subscriptions", "tenants", "tokens",
+    "users", "workers",
 ]  # fmt: skip
 
 

@@ -105,6 +105,45 @@ class DetailedTenant(Tenant):
     events_to_erase: Annotated[int | None, Meta(description="null unless it was removed")]
 
 
+class ReportQuery(TypedDict, total=False):
+    """Parameters for a monthly report."""
+
+    month: Annotated[
+        str,
+        Meta(
+            pattern=r"^20[0-9]{2}-(0[1-9]|1[0-2])$",
+            description="a calendar month in UTC that has begun; default the last whole one",
+            examples=["2026-10"],
+        ),
+    ]
+
+
+class TenantFigures(TypedDict):
+    """The deliveries that were created for a tenant. All figures are null if none is known."""
+
+    tenant: str
+    name: str | None
+    deliveries: Annotated[Count | None, Meta(description="`arrived`, `failed` and `open` together")]
+    arrived: Annotated[Count | None, Meta(description="delivered at least once")]
+    failed: Annotated[Count | None, Meta(description="dead letters, also discarded ones")]
+    open: Annotated[Count | None, Meta(description="still retrying or waiting")]
+    success_rate: Annotated[
+        float | None, Meta(description="the share of the ended ones that arrived; null if none")
+    ]
+
+
+class TenantReport(TypedDict):
+    """Every tenant's deliveries in a calendar month."""
+
+    month: Annotated[str, Meta(description="such as `2026-10`, in UTC")]
+    is_whole: Annotated[bool, Meta(description="false if the month begins before the counts do")]
+    known_since: Annotated[
+        Moment | None, Meta(description="when the counts begin; null if the month is whole")
+    ]
+    as_of: Annotated[Moment, Meta(description="what happened later is not counted yet")]
+    data: Annotated[list[TenantFigures], Meta(description="all tenants but removed ones")]
+
+
 class PortalUser(TypedDict, total=False):
     """A person who uses the portal."""
 

@@ -37,7 +37,7 @@ from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
 _SQL = load_named_statements("statistics/outcomes.sql")
 
-type TenantOrder = Literal["tenant", "deliveries", "success_rate", "failed"]
+type TenantOrder = Literal["tenant", "name", "deliveries", "success_rate", "failed"]
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MONTH: Final = 30 * DAY
@@ -104,6 +104,7 @@ def list_tenant_outcomes(
     *,
     order: TenantOrder = "tenant",
     is_descending: bool = False,
+    first: Sequence[str] = (),
     limit: int | None = None,
     offset: int = 0,
     text: str | None = None,
@@ -111,12 +112,14 @@ def list_tenant_outcomes(
     """Return the tenants that are not removed, including idle ones, with their outcomes.
 
     Those without a success rate come last in either direction. ``text`` is part of an id or a name.
+    The tenants in ``first`` lead in that order. Those that have only events end the list.
     """
     query = sql.SQL(_SQL.list_tenant_outcomes).format(
         order=sql.SQL(getattr(_SQL, f"{order}_order")),
         direction=sql.SQL("DESC" if is_descending else "ASC"),
     )
     params = _slot_params(conn, [window]) | {"limit": limit, "offset": offset, "text": text}
+    params["first"] = list(dict.fromkeys(first))
     rows = conn.execute(query, params, prepare=False, binary=True)
     return [TenantOutcomes(tenant, name, Outcomes(*counts)) for tenant, name, *counts in rows]
 

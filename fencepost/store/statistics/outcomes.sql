@@ -43,17 +43,33 @@ SELECT k.id, n.step, {sums}
  GROUP BY k.id, n.step
 
 -- name: list_tenant_outcomes
-SELECT *
-  FROM (SELECT t.id, t.name, coalesce(c.arrived, 0) AS arrived, coalesce(c.failed, 0) AS failed, coalesce(c.open, 0) AS open
-          FROM webhook_tenants t
-          LEFT JOIN (SELECT o.tenant, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)} GROUP BY o.tenant) c
-                 ON c.tenant = t.id
-         WHERE t.removed_at IS NULL AND (%(text)s::text IS NULL OR {has_text_in_id_or_name})) t
- ORDER BY {order} {direction} NULLS LAST, t.failed DESC, t.id
- LIMIT %(limit)s OFFSET %(offset)s
+-- A tenant that has only events has no row. The skip scan that finds those runs only if the others do not fill the page.
+WITH RECURSIVE published(id) AS (
+    SELECT min(e.tenant) FROM webhook_events e
+    UNION ALL
+    SELECT (SELECT min(e.tenant) FROM webhook_events e WHERE e.tenant > p.id) FROM published p WHERE p.id IS NOT NULL
+)
+(SELECT t.*
+   FROM (SELECT t.id, t.name, coalesce(c.arrived, 0) AS arrived, coalesce(c.failed, 0) AS failed, coalesce(c.open, 0) AS open
+           FROM webhook_tenants t
+           LEFT JOIN (SELECT o.tenant, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)} GROUP BY o.tenant) c
+                  ON c.tenant = t.id
+          WHERE t.removed_at IS NULL AND (%(text)s::text IS NULL OR {has_text_in_id_or_name})) t
+   LEFT JOIN unnest(%(first)s::text[]) WITH ORDINALITY AS f(id, place) ON f.id = t.id
+  ORDER BY f.place, {order} {direction} NULLS LAST, t.failed DESC, t.id
+  LIMIT %(limit)s::bigint + %(offset)s)
+UNION ALL
+(SELECT t.id, t.name, 0, 0, 0
+   FROM (SELECT p.id, NULL::text AS name FROM published p WHERE p.id IS NOT NULL) t
+  WHERE (%(text)s::text IS NULL OR {has_text_in_id_or_name}) AND NOT EXISTS (SELECT FROM webhook_tenants n WHERE n.id = t.id)
+  ORDER BY t.id)
+LIMIT %(limit)s OFFSET %(offset)s
 
 -- name: tenant_order
 t.id
+
+-- name: name_order
+lower(coalesce(t.name, t.id) COLLATE "default") COLLATE "C"
 
 -- name: deliveries_order
 t.arrived + t.failed + t.open
