@@ -1,6 +1,6 @@
 """The period of a page with figures: what was asked for, and what the page says of it."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, time, timedelta
 from typing import Any, Final, cast
@@ -27,7 +27,9 @@ from fencepost.stats.figures import (
     round_down_to_period,
 )
 from fencepost.stats.histograms import MAX_RELATIVE_ERROR
+from fencepost.stats.outcomes import KEPT_MONTHS
 from fencepost.stats.periods import Steps, choose_step_length, divide_into_steps, resolve_period
+from fencepost.stats.reports import month_of
 
 DEFAULT_PERIOD: Final = timedelta(hours=1)
 _DELIVERIES_IN_AUTOMATIC_PERIOD: Final = 50
@@ -116,6 +118,10 @@ class StatisticsPageParams:
             if value and (name, value) != ("seg", END_TO_END_DURATION_NAME)
         }
 
+    def period_params(self) -> dict[str, Any]:
+        """Return the parameters that pass on only the period, if a person picked it."""
+        return self.query_params(tenant=None, sub=None, seg=None, vs=None)
+
     def region_params(self, **overrides: str | None) -> dict[str, Any]:
         """Return the parameters with which a part of the page is refreshed, for the same period."""
         automatic = self.start_as_url_param if self.is_automatic else None
@@ -166,6 +172,18 @@ def describe_window(window: TimeWindow) -> str:
 
 def _has_ended(window: TimeWindow) -> bool:
     return window.until < cast("datetime", g.now)
+
+
+def list_months() -> Mapping[str, dict[str, str]]:
+    """Return ``from`` and ``to`` of each calendar month that can have counts, the latest first."""
+    months = {}
+    for back in range(KEPT_MONTHS + 1):
+        month = month_of(g.now, -back)
+        params = {"from": read.format_time_bound(month.since)[0]}
+        if back:
+            params["to"] = read.format_time_bound(month.until)[0]
+        months[f"{month.since:%B %Y}"] = params
+    return months
 
 
 def is_widened_to_hours(since: datetime | timedelta, until: datetime | timedelta | None) -> bool:
@@ -234,11 +252,16 @@ class ListPeriod:
 
 
 def read_period(
-    sub: UUID | None = None, *, tenant: str | None = None, allow_every: bool = False
+    sub: UUID | None = None,
+    *,
+    tenant: str | None = None,
+    allow_every: bool = False,
+    automatic: timedelta | None = None,
 ) -> StatisticsPageParams:
     """Parse the query string, with ``sub`` and ``tenant`` taking precedence.
 
     Raises InvalidInputError. ``allow_every`` accepts the tenant ``*`` of subscriptions.
+    ``automatic`` is the period if none is given, in place of one that suits the traffic.
     """
     tenant = tenant or request.args.get("tenant") or None
     if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
@@ -256,7 +279,9 @@ def read_period(
     )
     now = cast("datetime", g.now)
     is_automatic = requested_since is None and until is None
-    since = _choose_period(sub, tenant) if is_automatic else requested_since or DEFAULT_PERIOD
+    since = requested_since or DEFAULT_PERIOD
+    if is_automatic:
+        since = automatic or _choose_period(sub, tenant)
     start = read.to_absolute_time(since, now)
     check_start_before_end(start, read.to_absolute_time(until or now, now))
     if start >= now:

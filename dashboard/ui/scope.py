@@ -16,7 +16,7 @@ _PAGES: Final = frozenset(
     for name in ("overview", "incidents", "deliveries", "dlq", "replays", "subscriptions")
 )
 _IGNORED_PARAMS_BY_PAGE: Final = {
-    "tenants.index": _PARAMS,
+    "tenants.index": ("tenant", "sub"),
     "event_types.index": _PARAMS,
     "workers.index": _PARAMS,
     "sources.index": _PARAMS,

@@ -44,7 +44,7 @@ def report_command(month: str | None, *, as_csv: bool, as_json: bool) -> None:
 
 
 def _print_report(report: TenantReport) -> None:
-    so_far = ", so far" if report.asked.until > report.known.now else ""
+    so_far = "" if report.has_ended else ", so far"
     print_to_stderr(f"Deliveries created in {report.asked.since:%B %Y} (UTC){so_far}:")
     rows = []
     for row in report.rows:

@@ -4,10 +4,15 @@ from collections.abc import Sequence
 
 from fencepost.operations.context import OperationContext
 from fencepost.stats.figures import TimeWindow
-from fencepost.stats.reports import TenantReport, parse_month
+from fencepost.stats.reports import CountedPeriod, TenantReport, parse_month
 from fencepost.store.rows import read_database_time
 from fencepost.store.statistics.figures import read_rolled_up_until
 from fencepost.store.statistics.outcomes import TenantOrder, list_tenant_outcomes, read_known_since
+
+
+def read_counted_period(ctx: OperationContext, window: TimeWindow) -> CountedPeriod:
+    """Return how much of a period the counts know."""
+    return CountedPeriod(window, read_known_since(ctx.conn), read_rolled_up_until(ctx.conn))
 
 
 def report_on_tenants(
@@ -21,7 +26,7 @@ def report_on_tenants(
     limit: int | None = None,
 ) -> TenantReport:
     """Return the tenants' outcomes. An order by a figure begins with the busiest or the worst."""
-    as_of = read_rolled_up_until(ctx.conn)
+    period = read_counted_period(ctx, window)
     rows = list_tenant_outcomes(
         ctx.conn,
         window,
@@ -32,7 +37,7 @@ def report_on_tenants(
         offset=offset,
         limit=limit,
     )
-    return TenantReport(window, read_known_since(ctx.conn), as_of, rows)
+    return TenantReport(window, period.known, period.as_of, rows)
 
 
 def report_on_month(ctx: OperationContext, month: str | None) -> TenantReport:

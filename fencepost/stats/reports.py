@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from fencepost.errors import InvalidInputError
-from fencepost.stats.figures import TimeWindow
+from fencepost.stats.figures import MINUTE, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import KnownSince, TenantOutcomes, start_of_month
 
 _MONTH_PATTERN: Final = r"(20[0-9]{2})-(0[1-9]|1[0-2])"
@@ -15,13 +15,12 @@ FIGURE_NAMES: Final = ("deliveries", "arrived", "failed", "open", "success_rate"
 
 
 @dataclass(frozen=True, slots=True)
-class TenantReport:
-    """Tenants with their outcomes in the part of ``asked`` that is known."""
+class CountedPeriod:
+    """A period that was asked for, and how much of it the counts know."""
 
     asked: TimeWindow
     known: KnownSince
     as_of: datetime  # what happened later is not counted yet
-    rows: Sequence[TenantOutcomes]
 
     @property
     def counted(self) -> TimeWindow:
@@ -39,6 +38,11 @@ class TenantReport:
         return self.asked.since >= self.known.counts
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the period is over."""
+        return self.asked.until < round_down_to_period(self.known.now, MINUTE)
+
+    @property
     def window(self) -> TimeWindow:
         """The period to name: what was counted, or else what was asked for."""
         return self.counted if self.is_known else self.asked
@@ -50,6 +54,13 @@ class TenantReport:
             return None
         effect = "these figures begin then" if self.is_known else "this period has no figures"
         return f"Counts are not known before {self.known.counts:%Y-%m-%d} (UTC), so {effect}."
+
+
+@dataclass(frozen=True, slots=True)
+class TenantReport(CountedPeriod):
+    """Tenants with their outcomes in the part of a period that is known."""
+
+    rows: Sequence[TenantOutcomes]
 
     def figures_of(self, row: TenantOutcomes) -> tuple[float | None, ...]:
         """Return the figures that ``FIGURE_NAMES`` names. What is not known is None, never 0."""

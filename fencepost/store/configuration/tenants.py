@@ -95,6 +95,11 @@ def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     return record
 
 
+def get_tenants(conn: Connection[Any], ids: Sequence[str]) -> Sequence[Tenant]:
+    """Return tenants that are known to exist."""
+    return fetch_all(conn, Tenant, _SQL.get_tenants, {"ids": list(ids)})
+
+
 def list_tenants(
     conn: Connection[Any],
     *,
@@ -119,12 +124,9 @@ def list_tenants(
     )
 
 
-def search_tenants(
-    conn: Connection[Any], text: str, *, first: Sequence[str] = (), limit: int
-) -> Sequence[Tenant]:
-    """Return the tenants with ``text`` in their id or name: those in ``first``, then by name."""
-    params = {"text": text, "first": list(first), "limit": limit}
-    return fetch_all(conn, Tenant, _SQL.search_tenants, params)
+def search_tenants(conn: Connection[Any], text: str, *, limit: int) -> Sequence[Tenant]:
+    """Return the tenants with ``text`` in their id or name, by name."""
+    return fetch_all(conn, Tenant, _SQL.search_tenants, {"text": text, "limit": limit})
 
 
 def read_health_and_erasure(

@@ -12,6 +12,9 @@ SELECT {tenant_columns}
   LEFT JOIN webhook_tenants t USING (id)
  WHERE t.id IS NOT NULL OR i.id = (SELECT min(e.tenant) FROM webhook_events e WHERE e.tenant >= i.id)
 
+-- name: get_tenants
+SELECT {tenant_columns} FROM unnest(%(ids)s::text[]) AS i(id) LEFT JOIN webhook_tenants t USING (id)
+
 -- name: list_tenants
 -- A skip scan over the tenants and the events.
 -- The recursion yields the tenant ids in order, and stops when the page is full.
@@ -39,7 +42,7 @@ SELECT {tenant_columns}
 SELECT {tenant_columns}
   FROM (SELECT * FROM webhook_tenants t
          WHERE t.removed_at IS NULL AND {has_text_in_id_or_name}
-         ORDER BY array_position(%(first)s::text[], t.id::text COLLATE "C"), coalesce(t.name, t.id) COLLATE "C", t.id
+         ORDER BY coalesce(t.name, t.id) COLLATE "C", t.id
          LIMIT %(limit)s) t
 
 -- name: read_tenant_health

@@ -1,0 +1,121 @@
+"""Tenants' deliveries by outcome: their charts, and the lists behind them."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC
+from functools import cached_property
+from typing import Final
+
+from fencepost.dashboard.charts.lines_and_bars import BarChart, lay_out_bar_chart
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.periods import describe_window
+from fencepost.dashboard.ui.presentation import format_time_to_minute
+from fencepost.dashboard.ui.tail import list_url
+from fencepost.dashboard.ui.zones import request_time_zone
+from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter
+from fencepost.health.diagnosis import is_wait_too_long
+from fencepost.stats.figures import DAY, TimeWindow
+from fencepost.stats.outcomes import Outcomes
+from fencepost.stats.periods import Steps, choose_step_length, divide_into_steps
+from fencepost.stats.reports import CountedPeriod
+from fencepost.store.statistics.outcomes import read_series_by_tenant
+
+# The outcomes, by the chart keys whose colours they take.
+_OUTCOME_BY_KEY: Final = {"delivered": "arrived", "failed": "open", "dead": "failed"}
+_LABEL_BY_KEY: Final = _OUTCOME_BY_KEY | {"failed": "still open"}
+_SMALL_CHART_HEIGHT: Final = 20
+_LOWEST_PART: Final = 1.5  # so that one failure among thousands can be seen
+
+
+@dataclass(frozen=True)
+class DeliveryCharts:
+    """Draws the known part of a period, and says how that differs from what was asked for."""
+
+    period: CountedPeriod
+
+    @cached_property
+    def steps(self) -> Steps:
+        """The steps. Where only whole days are kept, they are days of UTC."""
+        window, known = self.period.counted, self.period.known
+        resolution = known.resolution_at(window.since)
+        length = max(choose_step_length(window.since, window.until, known.now), resolution)
+        zone = UTC if resolution == DAY else request_time_zone()
+        return divide_into_steps(window, length, known.now, zone)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the counting stopped some time ago, within the period."""
+        as_of, now = self.period.as_of, self.period.known.now
+        return as_of < self.period.asked.until and is_wait_too_long((now - as_of).total_seconds())
+
+    @property
+    def explanation(self) -> str:
+        """Sentences on what is not known or no longer kept, if anything."""
+        period = self.period
+        counted, listed_from = period.counted, period.known.deliveries
+        sentences = [period.note]
+        if not period.is_known:
+            return period.note or ""
+        if counted.since < period.asked.since or counted.until > period.asked.until:
+            sentences.append(
+                f"Older counts are kept by the day in UTC: {describe_window(counted)}."
+            )
+        if counted.since < listed_from:
+            at = format_time_to_minute(listed_from)
+            sentences.append(f"Deliveries from before {at} are counted, but may have been deleted.")
+        if self.is_behind:
+            sentences.append(
+                f"Nothing has been counted since {format_time_to_minute(period.as_of)}."
+            )
+        return " ".join(filter(None, sentences))
+
+    def list_url(self, tenant: str, *outcomes: str, window: TimeWindow | None = None) -> str:
+        """Return the address of a tenant's deliveries with these outcomes, or with any."""
+        window = window or self.period.counted
+        has_ended = window.until < self.period.asked.until or self.period.has_ended
+        scope = DeliveryFilter(
+            tenant=(tenant,),
+            outcome=outcomes or DELIVERY_OUTCOMES,
+            since=window.since,
+            until=window.until if has_ended else None,
+        )
+        return list_url(scope)
+
+    def draw_large(self, tenant: str) -> tuple[BarChart, Mapping[str, Sequence[str]]]:
+        """Return a tenant's chart, and the address behind each part of each bar."""
+        series = read_series_by_tenant(ctx.conn, self.steps.windows, [tenant])[tenant]
+        chart = lay_out_bar_chart(
+            [
+                {key: getattr(each, name) for key, name in _OUTCOME_BY_KEY.items()}
+                for each in series
+            ],
+            keys=_LABEL_BY_KEY,
+            steps=self.steps,
+            has_ended=self.period.has_ended,
+        )
+        links = {
+            key: [self.list_url(tenant, name, window=each) for each in self.steps.windows]
+            for key, name in _OUTCOME_BY_KEY.items()
+        }
+        return chart, links
+
+    def draw_small(self, tenants: Collection[str]) -> Mapping[str, Mapping[str, str]]:
+        """Return an SVG path for each tenant and outcome. Each tenant has its own scale."""
+        if not tenants:
+            return {}
+        series = read_series_by_tenant(ctx.conn, self.steps.windows, tenants)
+        return {tenant: _stack_bars(each) for tenant, each in series.items()}
+
+
+def _stack_bars(series: Sequence[Outcomes]) -> Mapping[str, str]:
+    """Return paths of vertical lines, one unit apart, with the failures at the bottom."""
+    scale = _SMALL_CHART_HEIGHT / max(1, *(each.deliveries for each in series))
+    paths = {"failed": "", "open": "", "arrived": ""}
+    for place, each in enumerate(series):
+        base = 0.0
+        for name in paths:
+            if count := getattr(each, name):
+                height = max(count * scale, _LOWEST_PART)
+                paths[name] += f"M{place}.5 {-base:.1f}v-{height:.1f}"
+                base += height
+    return paths
