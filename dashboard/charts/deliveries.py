@@ -57,9 +57,8 @@ class DeliveryCharts:
         if not period.is_known:
             return period.note or ""
         if counted.since < period.asked.since or counted.until > period.asked.until:
-            sentences.append(
-                f"Older counts are kept by the day in UTC: {describe_window(counted)}."
-            )
+            named = describe_window(counted)
+            sentences.append(f"Older counts are kept by the day in UTC, so the period is {named}.")
         if counted.since < listed_from:
             at = format_time_to_minute(listed_from)
             sentences.append(f"Deliveries from before {at} are counted, but may have been deleted.")

@@ -166,7 +166,7 @@ def page_paths(records: Records) -> PagePaths:
             f"/subscriptions/{paused.id}/confirm/resume",
         ],
         "subscriptions.test_result": [f"/subscriptions/{sub.id}/tests/{event}"],
-        "tenants.index": ["/tenants"],
+        "tenants.index": ["/tenants", "/tenants?sort=success_rate&from=2020-01-01T00:00Z"],
         "tenants.show": [tenant],
         "tenants.confirm_pause_or_resume": [f"{tenant}/confirm/pause"],
         "tenants.confirm_removal": [f"{tenant}/confirm/remove"],

@@ -214,8 +214,8 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
     found = endpoints.read_failure_streaks(records.conn, [sub])[sub].last_success_at
     assert timedelta() <= exact - found < timedelta(minutes=2)
     row = part(viewer.get("/tenants").text, "tenant")
-    for label in ("Failing since", "Last success"):
-        assert re.search(f'data-label="{label}"[^>]*><time', row)
+    assert re.search('data-testid="failing-since">[^<]*<time', row)
+    assert re.search('data-label="Last success"[^>]*><time', row)
 
 
 def test_lists_sort_by_backlog_and_search_by_substring(viewer, records):

@@ -49,7 +49,7 @@ def test_the_tenants_own_controls_keep_the_scope_which_hides_no_tenant(viewer, r
         records.subscription(tenant=tenant)
     page = viewer.get("/tenants?tenant=acme&from=-7d").text
     assert page.count('data-testid="tenant"') == 2
-    assert 'href="/tenants?sort=waiting&amp;tenant=acme&amp;from=-7d"' in page
+    assert 'href="/tenants?sort=waiting&amp;from=-7d&amp;tenant=acme"' in page
     assert '<input type="hidden" name="tenant" value="acme">' in page
 
 

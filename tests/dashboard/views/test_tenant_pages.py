@@ -103,7 +103,7 @@ def test_unusual_tenant_ids_are_escaped_in_urls_pages_and_csv(operator, records)
 
 def test_tenant_list_is_paginated_and_searchable(viewer, records):
     records.conn.execute("INSERT INTO webhook_tenants (id) SELECT generate_series(1, 60)")
-    (following,) = (url for url in links(viewer.get("/tenants").text) if "after=" in url)
+    (following,) = (url for url in links(viewer.get("/tenants").text) if "page=" in url)
     for url, count in ((following, 10), ("/tenants?find=7", 6), ("/tenants?find=x", 0)):
         assert viewer.get(url).text.count('data-testid="tenant"') == count
 
