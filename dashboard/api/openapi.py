@@ -60,6 +60,7 @@ _PATH_PARAMETER_TYPES: Final[Mapping[str, Any]] = {
 _OPENAPI_NAME_BY_PATH_PARAMETER: Final = {"event_id": "event", "event_type": "event"}
 """OpenAPI treats paths that differ only in parameter names as one, so they must share a name."""
 _OPERATIONS_BY_TAG: Final = {
+    "tenants": {"reports"},
     "exchanges": {"read_attempt", "reveal_payload", "reveal_transformed_body"},
     "health": {"healthz", "metrics", "readyz", "statusz"},
     "ingest": {"publish_event", "publish_batch"},

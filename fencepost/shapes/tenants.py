@@ -121,7 +121,7 @@ class ReportQuery(TypedDict, total=False):
 class TenantFigures(TypedDict):
     """The deliveries that were created for a tenant. All figures are null if none is known."""
 
-    tenant: str
+    tenant: Annotated[str, Meta(description="your id for the customer")]
     name: str | None
     deliveries: Annotated[Count | None, Meta(description="`arrived`, `failed` and `open` together")]
     arrived: Annotated[Count | None, Meta(description="delivered at least once")]

@@ -195,6 +195,7 @@ def use_tenants(fencepost, tenant):
     added = fencepost.subscriptions.create("own", "http://127.0.0.1:9009/", tenant=tenant)
     assert [each["id"] for each in fencepost.subscriptions.list(tenant=tenant)] == [added["id"]]
     assert list(fencepost.events(tenant=tenant)) == []
+    assert tenant in [row["tenant"] for row in tenants.report()["data"]]
     assert tenants.pause(tenant, reason="they asked")["paused_reason"] == "they asked"
     assert tenants.resume(tenant)["state"] == "active"
     assert "/portal/login/" in tenants.portal_link(tenant, read_only=True)["url"]
