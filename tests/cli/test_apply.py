@@ -17,6 +17,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.store.configuration import snapshot
 from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.store.connections import connect
+from fencepost.subscriptions.options import CUSTOMER_LIMIT_FIELDS
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from support import ROOT
@@ -207,7 +208,9 @@ def test_a_sealed_export_opens_only_on_its_installation(
         apply(sealed, on=other, endpoint_keys=rotated)
         apply(sealed, "--exit-code", on=other, endpoint_keys=rotated)
         assert all_secrets(url, Keyring.parse(rotated)) == all_secrets(db_url, endpoint_keyring)
-        assert other.run("export").stdout == fencepost.run("export").stdout
+        which = ("subscription", "show", "billing", "--tenant", "007")  # managed, so it has an id
+        here, there = (each.json(*which)["id"] for each in (fencepost, other))
+        assert other.run("export").stdout == fencepost.run("export").stdout.replace(here, there)
     assert key not in fencepost.run("export", "--seal-for", key, status=2).stderr
 
 
@@ -268,7 +271,7 @@ def test_omitted_fields_return_to_their_defaults_but_pause_and_secret_stay(apply
     apply(listing("name: billing, tenant: '007'", "name: fresh, tenant: '007'"))
     sub = fencepost.json("subscription", "show", *which)
     fresh = fencepost.json("subscription", "show", "fresh")
-    kept = {"name", "metadata", "managed"}
+    kept = {"name", "metadata", "managed", *CUSTOMER_LIMIT_FIELDS}
     assert {name for name in WRITABLE_FIELDS if sub[name] != fresh[name]} == kept
     assert sub["state"] == "paused"
     assert fencepost.run("subscription", "reveal-secret", *which).stdout.strip() == SECRET

@@ -105,7 +105,9 @@ def test_every_option_and_pause_survives_export_and_apply(
     fencepost.run("tenant", "pause", "acme")
     subs, tenants = stored(db_url, endpoint_keyring)
     for name in OPTIONS_BY_NAME:
-        assert len({getattr(sub, name) for sub, *_ in subs.values()}) > 1, f"{name} is not tried"
+        assert len({repr(getattr(sub, name)) for sub, *_ in subs.values()}) > 1, (
+            f"{name} is not tried"
+        )
 
     key = fencepost.run("keys", "public").stdout
     for number, chosen in enumerate(INSTALLATIONS):

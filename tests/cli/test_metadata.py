@@ -2,6 +2,8 @@
 
 import pytest
 
+from fencepost.operations.configuration.applying import Plan
+
 pytestmark = pytest.mark.slow
 
 URL = "https://hooks.example/in"
@@ -36,6 +38,19 @@ def test_a_file_replaces_metadata_as_written_and_otherwise_leaves_it(fencepost):
         assert ":1: " in apply(fencepost, entry % f"metadata: {bad}", status=2).stderr
     apply(fencepost, entry % "metadata: {}")
     assert listed(fencepost) == {"a": {}}
+
+
+def test_what_the_application_sets_during_an_apply_stays(fencepost, records, monkeypatch):
+    fencepost.run("subscription", "add", "a", URL, "--metadata", "x=1")
+    apply_changes = Plan.apply_changes
+
+    def after_the_application(plan):
+        records.conn.execute("""UPDATE webhook_subscriptions SET metadata = '{"x": "2"}'""")
+        apply_changes(plan)
+
+    monkeypatch.setattr(Plan, "apply_changes", after_the_application)
+    apply(fencepost, f"subscriptions: [{{name: a, url: '{URL}', max_in_flight: 2}}]")
+    assert listed(fencepost) == {"a": {"x": "2"}}
 
 
 def test_a_managed_subscription_is_not_pruned_renamed_or_brought_back(fencepost):

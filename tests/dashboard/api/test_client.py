@@ -83,6 +83,13 @@ def test_hold_release_can_be_forced_after_a_failed_discard(fencepost, records):
     records.conn.execute("DELETE FROM webhook_discard_rules WHERE id = %s", (draft["id"],))
 
 
+def test_metadata_takes_the_applications_own_ids(fencepost):
+    hooks = fencepost.subscriptions
+    id_ = hooks.create("zap", "http://127.0.0.1:9009/", metadata={"zap": 7, "old": "x"})["id"]
+    assert hooks.update(id_, metadata={"old": None})["metadata"] == {"zap": "7"}
+    assert [each["id"] for each in hooks.list(metadata={"zap": 7})] == [id_]
+
+
 def use_events(fencepost: Fencepost) -> None:
     published = fencepost.publish("reach.all", {"n": 1}, idempotency_key="reach")
     assert fencepost.publish("reach.all", {"n": 1}, idempotency_key="reach")["duplicate"]

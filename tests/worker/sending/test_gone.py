@@ -7,8 +7,10 @@ from contextlib import closing
 import psycopg
 import pytest
 
+from fencepost.health.messages import notice_to_mail_item
 from fencepost.models import AttemptResult
 from fencepost.producer import Producer
+from fencepost.store.configuration.subscriptions import pause_subscription
 from fencepost.store.configuration.tenants import remove_tenant
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history.verify import verify_database
@@ -90,6 +92,26 @@ def test_a_410_removes_it_and_discards_everything_without_telling_anybody(make, 
     assert hook.value("SELECT count(*) FROM webhook_incidents") == 0
     assert hook.value("SELECT sum(dead) FROM webhook_rollups") == 0
     assert not verify_database(db).broken
+
+
+def test_a_410_ends_the_incident_of_earlier_failures(make):
+    hook = make()
+    hook.publish(2)
+    hook.answer(400)
+    track(hook.conn)
+    assert hook.value("SELECT count(*) FROM webhook_open_incidents") == 1
+    hook.publish()
+    hook.answer(410)
+    track(hook.conn)
+    assert hook.value("SELECT settled_at IS NOT NULL FROM webhook_incidents")
+
+
+def test_the_mail_about_a_pause_does_not_ask_the_customer_to_resume(make):
+    hook = make()
+    with hook.conn.transaction():
+        pause_subscription(hook.conn, hook.id, actor="ann")
+    (notice,) = claim_due_notices(hook.conn)
+    assert "until we resume" in notice_to_mail_item(notice)["text"]
 
 
 def test_a_410_to_a_test_changes_nothing(make, keyring):
