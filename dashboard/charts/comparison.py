@@ -12,6 +12,7 @@ from fencepost.dashboard.ui.periods import (
     StatisticsPageParams,
     describe_window,
     is_widened_to_hours,
+    start_of_kept_figures,
 )
 from fencepost.dashboard.ui.zones import request_time_zone
 from fencepost.stats.figures import DAY, WEEK, TimeWindow, round_down_to_period
@@ -30,6 +31,16 @@ class ComparisonPeriod:
     def name(self) -> str:
         """The label of the earlier period."""
         return COMPARISON_PERIOD_LABELS[self.period.vs or "previous"]
+
+    @property
+    def name_in_sentence(self) -> str:
+        """The label, with its article if it needs one."""
+        return f"the {self.name}" if self.period.vs == "previous" else self.name
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether all figures of the earlier period are still known."""
+        return start_of_kept_figures(self.window) == self.window.since
 
     @property
     def window(self) -> TimeWindow:

@@ -28,6 +28,7 @@ from fencepost.dashboard.ui.periods import (
     COMPARISON_PERIOD_LABELS,
     StatisticsPageParams,
     min_ms_of_percentile,
+    start_of_kept_figures,
 )
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.states import UNFINISHED
@@ -89,9 +90,12 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     f" it answers again, or its incident ended within {incidents.RELAPSE_WINDOW.seconds // 60}"
     f" minutes. Degraded: over {incidents.MAX_HEALTHY_FAILURE_RATE:.0%} fail, or deliveries are"
     " late. Test events do not count.",
+    "Success rate": "Of the deliveries that were created in this period and have ended, the share "
+    "that arrived. Each counts once, so a replay that succeeds raises it. A discarded dead letter "
+    "stays failed. Only tests and what was discarded unsent stay out.",
     "Delivered": "Successes in this period. A replay of a success counts again. The rate leaves "
-    "out the time before the subscription existed. No figure counts test events, alerts or "
-    "notices.",
+    "out the time before the subscription existed. It leaves out test events, alerts and "
+    "notices, as do the charts.",
     "First attempt": "Share of first attempts that succeeded in this period.",
     "Retry rate": "Share of the attempts finished in this period that were retries. The attempt "
     "that a replay asks for counts, but not as a retry. The cause of a retry is the failure "
@@ -149,12 +153,12 @@ class IncidentMarker(NamedTuple):
 
 
 class PeriodCharts:
-    """The charts for a period, loaded on first use."""
+    """The charts for the part of a period that is kept, loaded on first use."""
 
     def __init__(self, period: StatisticsPageParams) -> None:
-        self._period = period
-        self._steps = period.steps
-        self.comparison = ComparisonPeriod(period)
+        self._period = period.kept or period
+        self._steps = self._period.steps
+        self.comparison = ComparisonPeriod(self._period)
 
     @classmethod
     def around_incident(cls, incident: Incident) -> PeriodCharts:
@@ -309,9 +313,9 @@ class PeriodCharts:
 
     @cached_property
     def earlier_period_totals(self) -> DeliveryMetrics | None:
-        """Totals for the earlier period, if a comparison was chosen."""
+        """Totals for the earlier period, if a comparison was chosen and they are known."""
         period = self._period
-        if not period.vs:
+        if not (period.vs and self.comparison.is_kept):
             return None
         window = self.comparison.window
         return read_counters_and_histograms(
@@ -438,8 +442,15 @@ class PeriodCharts:
         name = f"{name}, {comparison.name}"
         if self.earlier_period_totals == DeliveryMetrics():
             return ComparisonSeries(f"{name} (no data)", [None] * len(steps), write)
+        kept_from = start_of_kept_figures(comparison.window)
+        if kept_from >= comparison.window.until:
+            return ComparisonSeries(f"{name} (not known)", [None] * len(steps), write)
         if comparison.is_coarser:
             name += " (hourly)"
+        values = [
+            value if step.since >= kept_from else None
+            for step, value in zip(comparison.steps.windows, values, strict=True)
+        ]
         return ComparisonSeries(
             name, [values[comparison.earlier_step_index_for(each.since)] for each in steps], write
         )

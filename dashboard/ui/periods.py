@@ -9,6 +9,7 @@ from uuid import UUID
 from flask import g, request, url_for
 from sqlalchemy import select
 
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.dashboard.ui.presentation import format_time_to_minute
@@ -27,12 +28,14 @@ from fencepost.stats.figures import (
     round_down_to_period,
 )
 from fencepost.stats.histograms import MAX_RELATIVE_ERROR
-from fencepost.stats.outcomes import KEPT_MONTHS
+from fencepost.stats.outcomes import KEPT_MONTHS, KnownSince
 from fencepost.stats.periods import Steps, choose_step_length, divide_into_steps, resolve_period
 from fencepost.stats.reports import month_of
+from fencepost.store.statistics.outcomes import read_known_since
 
 DEFAULT_PERIOD: Final = timedelta(hours=1)
 _DELIVERIES_IN_AUTOMATIC_PERIOD: Final = 50
+_LONGEST_AUTOMATIC_PERIOD: Final = timedelta(days=30)
 COMPARISON_PERIOD_LABELS: Final = {
     "": "nothing",
     "previous": "previous period",
@@ -66,6 +69,17 @@ class StatisticsPageParams:
         return divide_into_steps(self.window, self.step, g.now, request_time_zone())
 
     @property
+    def kept(self) -> StatisticsPageParams | None:
+        """The part of the period that has all figures, and not only the outcomes, if any."""
+        since = start_of_kept_figures(self.window)
+        if since == self.window.since:
+            return self
+        if since >= self.window.until:
+            return None
+        step = choose_step_length(since, self.until, g.now)
+        return replace(self, since=since, window=replace(self.window, since=since), step=step)
+
+    @property
     def has_ended(self) -> bool:
         """Whether the period is in the past, and so does not grow."""
         return _has_ended(self.window)
@@ -84,10 +98,10 @@ class StatisticsPageParams:
             sentences.append(f"Each day is counted from {day_start:%H:%M}.")
         return " ".join(filter(None, sentences))
 
-    def length_in_minutes(self, created_at: datetime | None) -> float:
-        """Return the period's length in minutes, leaving out any time before ``created_at``."""
-        since = max(self.window.since, created_at or self.window.since)
-        return max(1.0, (self.window.until - since) / timedelta(minutes=1))
+    @property
+    def explanation_of_figures(self) -> str:
+        """The ``explanation`` for figures that are not kept as long as the outcomes."""
+        return f"{explain_what_is_kept(self.window)} {self.explanation}".strip()
 
     @property
     def start_as_url_param(self) -> str:
@@ -127,12 +141,19 @@ class StatisticsPageParams:
         automatic = self.start_as_url_param if self.is_automatic else None
         return self.query_params(auto=automatic, **overrides)
 
-    def filter_of_figure(self, metric: str) -> read.DeliveryFilter:
-        """Return the filter of the deliveries that a metric counts."""
+    @property
+    def filter_of_view(self) -> read.DeliveryFilter:
+        """The filter of the chosen tenant and subscription, at any time."""
         return read.DeliveryFilter(
             tenant=() if self.tenant in {None, TENANT_WILDCARD} else (str(self.tenant),),
             sub=(self.sub,) if self.sub else (),
-            since=self.window.since,
+        )
+
+    def filter_of_figure(self, metric: str) -> read.DeliveryFilter:
+        """Return the filter of the deliveries that a metric counts."""
+        return replace(
+            self.filter_of_view,
+            since=(self.kept or self).window.since,
             until=self.window.until if self.has_ended else None,
             counted=metric,
         )
@@ -157,6 +178,26 @@ class StatisticsPageParams:
         """Return the parameters that filter a list to the period, if a person picked it."""
         bounds = dict(zip(("from", "to"), self.picker_bounds, strict=True))
         return self.query_params(sub=None, seg=None, vs=None, **bounds)
+
+
+def known_since() -> KnownSince:
+    """Return from when each kind of figure is known. A request reads that once."""
+    if "known_since" not in g:
+        g.known_since = replace(read_known_since(ctx.conn), now=g.now)
+    return cast("KnownSince", g.known_since)
+
+
+def start_of_kept_figures(window: TimeWindow) -> datetime:
+    """Return a window's start, or the later time before which the statistics were deleted."""
+    return max(window.since, known_since().statistics)
+
+
+def explain_what_is_kept(window: TimeWindow) -> str:
+    """Return a sentence if a window reaches past the statistics that are kept, or else ""."""
+    since = start_of_kept_figures(window)
+    if since == window.since:
+        return ""
+    return f"Figures are not known before {format_time_to_minute(since)}."
 
 
 def min_ms_of_percentile(ms: float) -> int:
@@ -241,9 +282,16 @@ class ListPeriod:
 
     @property
     def explanation(self) -> str:
-        """Why the list is of another period than was asked for. Empty if it is not."""
+        """Why the list is of another period than was asked for, or lacks some of it."""
         since = self._start_of_figure
-        return "" if since is None else explain_period(since, self.asked.until)
+        sentences = [] if since is None else [explain_period(since, self.asked.until)]
+        kept_from = known_since().deliveries
+        if self.asked.since and read.to_absolute_time(self.asked.since, g.now) < kept_from:
+            sentences.append(
+                f"Most of what ended before {format_time_to_minute(kept_from)} is no longer kept,"
+                " so a figure may count more than this list has."
+            )
+        return " ".join(filter(None, sentences))
 
     @property
     def _start_of_figure(self) -> datetime | timedelta | None:
@@ -306,7 +354,7 @@ def _choose_period(sub: UUID | None, tenant: str | None) -> timedelta:
     if not newest:
         return DEFAULT_PERIOD
     age = g.now - uuid7_timestamp(newest[-1])
-    return min((each for each in lengths.values() if age < each), default=max(lengths.values()))
+    return min([_LONGEST_AUTOMATIC_PERIOD, *(each for each in lengths.values() if age < each)])
 
 
 def _list_newest_delivery_ids(sub: UUID | None, tenant: str | None) -> Sequence[UUID]:

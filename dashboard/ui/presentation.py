@@ -240,6 +240,11 @@ def format_percent_change(percentage: float) -> str:
     return f"{percentage:+,.0f} %".replace("-", "\N{MINUS SIGN}")
 
 
+def format_count_change(change: int) -> str:
+    """Format a change in a count, with its sign: ``+12``."""
+    return f"{change:+,}".replace("-", "\N{MINUS SIGN}") if change else "±0"
+
+
 def format_percentage_points(change: float) -> str:
     """Format a change in percentage points, with its sign: ``+0.3 pp``."""
     rounded = round(change, 1)

@@ -27,6 +27,7 @@ from fencepost.stats.figures import (
     END_TO_END_DURATION_NAME,
     DeliveryMetrics,
     Percentiles,
+    TimeWindow,
 )
 from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.figures import (
@@ -154,7 +155,7 @@ def _sort_ids_by_metric(
         case "retry_rate":
             figures = read_metrics_by_subscription(
                 ctx.conn,
-                period.window,
+                _kept_window(period),
                 ids,
                 of=NO_DURATIONS_OR_DLQ_REASONS,
                 tenant=period.effective_tenant,
@@ -163,7 +164,7 @@ def _sort_ids_by_metric(
         case "p95":
             figures = read_metrics_by_subscription(
                 ctx.conn,
-                period.window,
+                _kept_window(period),
                 ids,
                 of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
                 tenant=period.effective_tenant,
@@ -193,7 +194,7 @@ def read_table_rows(
     conn = ctx.conn
     figures = read_metrics_by_subscription(
         conn,
-        period.window,
+        _kept_window(period),
         ids,
         of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
         tenant=period.effective_tenant,
@@ -231,3 +232,7 @@ def read_table_rows(
         )
         for row in rows
     ]
+
+
+def _kept_window(period: StatisticsPageParams) -> TimeWindow:
+    return (period.kept or period).window

@@ -34,6 +34,8 @@ PRESET_RANGE_LABELS: Final[Mapping[str, str]] = {
     "-1d": "last 24 hours",
     "-7d": "last 7 days",
     "-30d": "last 30 days",
+    "-90d": "last 90 days",
+    "-395d": "last 13 months",
 }
 TIME_RANGE_FIELDS: Final = ("from", "to", "from_at", "to_at", "tz", "shown")
 _VALID_YEARS: Final = range(1970, 9999)

@@ -4,7 +4,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import partial
 from hashlib import sha256
 from typing import Any, Final, cast
 from uuid import UUID
@@ -15,13 +14,12 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_no_login, requires_role
-from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
-from fencepost.dashboard.charts.tiles import Tiles
+from fencepost.dashboard.charts.tiles import Tiles, read_tiles
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
-from fencepost.dashboard.ui import names, presentation
+from fencepost.dashboard.ui import names
 from fencepost.dashboard.ui.errors import home_page_path
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -43,8 +41,6 @@ from fencepost.health.verdict import Verdict
 from fencepost.models import MissingEncryptionKeyBacklog, Worker
 from fencepost.operations.status import Part, read_status
 from fencepost.stats.figures import (
-    DURATION_KINDS_IN_SEGMENT,
-    END_TO_END_DURATION_NAME,
     DeliveryMetrics,
     TimeWindow,
 )
@@ -298,8 +294,7 @@ class Overview:
     period: StatisticsPageParams
     now: datetime
     standing: BacklogCounts
-    figures: DeliveryMetrics
-    before: DeliveryMetrics  # the statistics of the comparison period; empty if none is chosen
+    tiles: Tiles
     verdict: Verdict
     unhealthy: Sequence[tuple[UUID, HealthDiagnosis]]  # not explained by us or by their host
     names: Mapping[UUID, str]  # of a subscription of each failing type
@@ -317,22 +312,16 @@ class Overview:
     is_bound: bool = False
 
     @property
-    def tiles(self) -> Tiles:
-        """The four tiles."""
-        return Tiles(self.period, self.standing, self.figures, self.before, self.census.since)
-
-    @property
     def digest(self) -> str:
         """A hash for ``live.js``, which changes whenever another part of the page may have."""
-        facts = (self.standing, self.figures, self.open_incidents, self.verdict.status.holds)
+        facts = (self.standing, self.tiles.figures, self.open_incidents, self.verdict.status.holds)
         return sha256(repr(facts).encode()).hexdigest()[:16]
 
     @property
     def tiles_etag_data(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
-            self.period.region_params(), self.digest, self.before, self.tiles.explanation,
-            presentation.format_rate(self.tiles.delivered_per_minute),
+            self.period.region_params(), self.digest, self.tiles.version,
             self.fenced, self.census, self.workers.alive_or_late_count, self.keyless,
             sorted(self.workers.unable_to_deliver_by_reason),
             self.alerts, self.refused,
@@ -358,16 +347,13 @@ def read_overview(
     missing_keys = () if is_filtered else read_missing_encryption_keys(conn)
     refused = () if is_filtered else read_refused_row_groups(conn)
     alerts = () if is_bound else read_open_alerts(conn)
-    read_figures = partial(read_counters_and_histograms, conn, sub=sub, tenant=tenant)
-    durations = DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME]
-    before = DeliveryMetrics()
-    if period.vs:
-        before = read_figures(ComparisonPeriod(period).window, of=durations)
-    recent = read_figures(
-        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now), of=NO_DURATIONS_OR_DLQ_REASONS
+    recent = read_counters_and_histograms(
+        conn,
+        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now),
+        sub,
+        of=NO_DURATIONS_OR_DLQ_REASONS,
+        tenant=tenant,
     )
-    if figures is None:
-        figures = read_figures(period.window, of=durations)
     unhealthy = survey_subscription_health(conn, tenant=tenant, sub=sub)
     counts = count_subscriptions(tenant, unhealthy, sub)
     standing = read_backlog(conn, sub, tenant=tenant)
@@ -399,8 +385,9 @@ def read_overview(
         period=period,
         now=now,
         standing=standing,
-        figures=figures,
-        before=before,
+        tiles=read_tiles(
+            period, standing, counts.since, figures, is_obstructed=bool(verdict.urgent)
+        ),
         verdict=verdict,
         unhealthy=others,
         names=subscription_names_by_id(

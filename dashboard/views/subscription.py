@@ -14,7 +14,7 @@ from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
 from fencepost.dashboard.charts.retries import read_retry_causes
 from fencepost.dashboard.charts.success import read_success_charts
-from fencepost.dashboard.charts.tiles import Tiles
+from fencepost.dashboard.charts.tiles import read_tiles
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions
@@ -55,7 +55,7 @@ from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
 from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Delivery, Subscription
-from fencepost.stats.figures import HOUR, DeliveryMetrics, TimeWindow
+from fencepost.stats.figures import HOUR, TimeWindow
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.secrets import (
     has_valid_old_secrets,
@@ -103,20 +103,10 @@ def show(subscription_id: str) -> Response:
         context |= load_log_template_context(log, is_short=True)
     charts = PeriodCharts(period)
     if page_context["tab"] == "activity":
-        context["tiles"] = _build_tiles(
-            charts, period, context["subscription"], context["standing"]
+        context["tiles"] = read_tiles(
+            period, context["standing"], context["subscription"].created_at, charts.period_totals
         )
     return render_page_or_fragment(_DETAIL_PAGE_TEMPLATE, charts=charts, **context)
-
-
-def _build_tiles(
-    charts: PeriodCharts,
-    period: StatisticsPageParams,
-    sub: Subscription,
-    standing: backlog.BacklogCounts,
-) -> Tiles:
-    before = charts.earlier_period_totals or DeliveryMetrics()
-    return Tiles(period, standing, charts.period_totals, before, sub.created_at)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
@@ -145,9 +135,10 @@ def charts_region(subscription_id: str) -> Response:
     checksum = read_rollup_checksum(ctx.conn, period.window, id_, tenant=period.effective_tenant)
     standing = backlog.read_backlog(ctx.conn, id_, tenant=g.actor.tenant)
     charts = PeriodCharts(period)
+    tiles = read_tiles(period, standing, subscription.created_at)
     version = (
         checksum,
-        standing,
+        tiles.version,
         format_time_to_minute(g.now),
         period.query_params(),
         charts.incident_ids_and_states,
@@ -158,7 +149,7 @@ def charts_region(subscription_id: str) -> Response:
         version=version,
         subscription=subscription,
         charts=charts,
-        tiles=_build_tiles(charts, period, subscription, standing),
+        tiles=tiles,
         **page_context,
     )
 

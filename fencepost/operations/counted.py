@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from heapq import nlargest
 from operator import attrgetter
 from typing import Final, NamedTuple
 from uuid import UUID
@@ -88,11 +89,7 @@ def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Ta
     are not all, they only supply the candidates, which are then counted over the whole window.
     """
     figure = _figure_of(ctx, scope, now, first_bucket_from(scope.min_ms))
-    places, in_all = counted.list_places(
-        ctx.conn, figure, partial(take_worst, limit=MAX_DAYS_SEARCHED)
-    )
-    places.sort(key=attrgetter("total"), reverse=True)
-    places_by_sub = group_by(_split(ctx, figure, places), attrgetter("subscription_id"))
+    places_by_sub, in_all = _search_worst_times(ctx, figure)
     totals = Counter({sub: sum_places(each) for sub, each in places_by_sub.items()})
     if totals.total() < in_all:  # only the worst times were split
         totals = _count_in_whole_window(ctx, figure, totals)
@@ -103,6 +100,23 @@ def read_tail(ctx: OperationContext, scope: DeliveryFilter, now: datetime) -> Ta
         samples = _read_timelines(ctx, counted.find_deliveries(ctx.conn, figure, sample, now), now)
     causes = [TailCause(sub, total, samples.get(sub, ())) for sub, total in top.items()]
     return Tail(max(in_all, totals.total()), causes)
+
+
+def list_main_subscriptions(ctx: OperationContext, figure: Figure, limit: int) -> list[UUID]:
+    """Return the subscriptions for which a figure counted most in its worst times."""
+    places, _ = _search_worst_times(ctx, figure)
+    return nlargest(limit, places, key=lambda sub: sum_places(places[sub]))
+
+
+def _search_worst_times(
+    ctx: OperationContext, figure: Figure
+) -> tuple[Mapping[UUID, Sequence[CountedPlace]], int]:
+    """Return the places of those times by subscription, and the figure of the whole window."""
+    places, in_all = counted.list_places(
+        ctx.conn, figure, partial(take_worst, limit=MAX_DAYS_SEARCHED)
+    )
+    places.sort(key=attrgetter("total"), reverse=True)
+    return group_by(_split(ctx, figure, places), attrgetter("subscription_id")), in_all
 
 
 def count_retries_by_cause(

@@ -28,7 +28,7 @@ from fencepost.stats.histograms import OVERFLOW_BUCKET, shortest_ms_of_bucket
 class Figure:
     """A count, or the durations of a segment from ``first_bucket`` up."""
 
-    name: str  # a value of the list filter ``counted``
+    name: str  # a value of the list filter ``counted``, or a counter that no list has
     window: TimeWindow
     sub: UUID | None
     tenant: str | None

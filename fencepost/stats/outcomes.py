@@ -73,16 +73,6 @@ class TenantOutcomes:
 
 
 @dataclass(frozen=True, slots=True)
-class WorsenedTenant:
-    """A tenant's outcomes in an earlier and a later period."""
-
-    tenant: str
-    name: str | None
-    before: Outcomes
-    after: Outcomes
-
-
-@dataclass(frozen=True, slots=True)
 class KnownSince:
     """From when each kind of figure is whole. It is 1970 if nothing of that kind is missing.
 

@@ -96,11 +96,8 @@ def test_tenants_are_sorted_paged_and_compared(db):
     assert listed(order="deliveries", is_descending=True, offset=1, limit=2) == ["a", "b"]
     assert listed(order="failed", is_descending=True, limit=1) == ["a"]
     assert listed(text="IDL") == ["idle"]
-    worsened = outcomes.list_worsened_tenants(db, earlier, later)
-    assert [(each.tenant, each.before, each.after) for each in worsened] == [
-        ("b", Outcomes(), Outcomes(1, 1, 4)),
-        ("a", Outcomes(90, 9), Outcomes(90, 10)),
-    ]
+    most_failed = outcomes.read_most_failed(db, later, tenant=None, limit=2)
+    assert most_failed == {subs["a"]: 10, subs["b"]: 1}
     assert outcomes.read_series_by_tenant(db, [earlier, later], ["c", "idle"]) == {
         "c": [Outcomes(500, 3), Outcomes(500)],
         "idle": [Outcomes(), Outcomes()],

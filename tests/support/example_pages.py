@@ -97,6 +97,7 @@ def page_paths(records: Records) -> PagePaths:
     return {
         "overview.index": [
             "/overview", f"/overview?tenant={TENANT}", "/overview?from=-15m&vs=previous",
+            "/overview?from=-395d&vs=week",
         ],
         "overview.longest_waiting": ["/overview/waiting"],
         "deliveries.index": [

@@ -80,6 +80,8 @@ def to_number(text):
 
 
 def _state_word_of(text):
+    if "retrying or waiting" in text:  # it stands for several
+        return None
     return next((word for word in STATE_WORDS if re.search(rf"\b{word}s?\b", text.lower())), None)
 
 

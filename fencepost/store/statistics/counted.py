@@ -42,6 +42,8 @@ _COUNTERS: Final[Mapping[str, LiteralString]] = {
     "replayed": "r.replayed",
     "retried": "r.retries",
     "expired": "r.lease_expiries",
+    "unended": "r.received - r.delivered - r.dead - r.discarded",
+    "failed_first": "r.ended - r.retries - r.first_delivered",
 }
 
 

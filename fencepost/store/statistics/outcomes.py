@@ -24,7 +24,6 @@ from fencepost.stats.outcomes import (
     KnownSince,
     Outcomes,
     TenantOutcomes,
-    WorsenedTenant,
     first_kept_day,
     start_of_month,
 )
@@ -124,16 +123,13 @@ def list_tenant_outcomes(
     return [TenantOutcomes(tenant, name, Outcomes(*counts)) for tenant, name, *counts in rows]
 
 
-def list_worsened_tenants(
-    conn: Connection[Any], before: TimeWindow, after: TimeWindow, *, limit: int | None = None
-) -> list[WorsenedTenant]:
-    """Return the tenants of which more deliveries failed or are open, the greatest rise first."""
-    params = _slot_params(conn, [before, after]) | {"limit": limit}
-    rows = conn.execute(_SQL.list_worsened_tenants, params, prepare=False)
-    return [
-        WorsenedTenant(tenant, name, Outcomes(*earlier), Outcomes(*later))
-        for tenant, name, earlier, later in rows
-    ]
+def read_most_failed(
+    conn: Connection[Any], window: TimeWindow, *, tenant: str | None, limit: int
+) -> dict[UUID, int]:
+    """Return the subscriptions of which most deliveries failed, each with that number."""
+    params = {"tenant": tenant, "everything": ALL_SUBSCRIPTIONS_ID, "limit": limit}
+    params |= _slot_params(conn, [window])
+    return dict(conn.execute(_SQL.read_most_failed, params, prepare=False).fetchall())
 
 
 def _read_series[KeyT](

@@ -10,7 +10,8 @@ SELECT fencepost_now(), p.outcomes_since, p.expired_upto FROM webhook_rollup_pro
  OFFSET 0) n
 
 -- name: rows_in_range(whose)
-LATERAL (SELECT o.tenant, o.totals, width_bucket(n.before, o.slots) AS before, width_bucket(n.last, o.slots) AS last
+LATERAL (SELECT o.tenant, o.subscription_id, o.totals,
+                width_bucket(n.before, o.slots) AS before, width_bucket(n.last, o.slots) AS last
            FROM webhook_outcomes o
           WHERE o.minutes = n.minutes AND o.starts_at = n.starts_at AND {whose}
          OFFSET 0) o
@@ -80,16 +81,10 @@ t.arrived::float8 / nullif(t.arrived + t.failed, 0)
 -- name: failed_order
 t.failed
 
--- name: list_worsened_tenants
-SELECT t.id, t.name, coalesce(c.before, ARRAY[]::bigint[]), c.after
-  FROM (SELECT c.tenant,
-               max(ARRAY[c.arrived, c.failed, c.open]) FILTER (WHERE c.step = 0) AS before,
-               max(ARRAY[c.arrived, c.failed, c.open]) FILTER (WHERE c.step = 1) AS after,
-               sum((c.failed + c.open) * CASE c.step WHEN 0 THEN -1 ELSE 1 END) AS rise
-          FROM (SELECT o.tenant, n.step, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)}
-                 GROUP BY o.tenant, n.step) c
-         GROUP BY c.tenant) c
-  JOIN webhook_tenants t ON t.id = c.tenant
- WHERE c.rise > 0
- ORDER BY c.rise DESC, t.id
+-- name: read_most_failed
+SELECT o.subscription_id, {sum_of(2)} AS failed
+  FROM {slot_ranges} CROSS JOIN {rows_in_range(true)}
+ WHERE o.subscription_id <> %(everything)s AND (%(tenant)s::text IS NULL OR o.tenant = %(tenant)s)
+ GROUP BY o.subscription_id
+ ORDER BY failed DESC, o.subscription_id
  LIMIT %(limit)s

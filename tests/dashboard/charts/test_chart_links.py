@@ -103,8 +103,8 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
         ["30", "0", "0", "20"]
     ]
     name = {"previous": "previous period", "day": "yesterday"}[vs]
-    assert f"+50 % vs {name}" in page
-    assert "at first attempt, +50.0 pp" in page
+    assert re.search(rf"{name.capitalize()}: 20\s*<[^>]*>\(now \+50 %\)", page)
+    assert ">+50.0 pp<" in page
     assert '<path class="k-earlier"' in page
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
@@ -121,7 +121,7 @@ def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, rec
     page = viewer.get("/overview?from=-15m&vs=week").text
     assert "delivered, last week (hourly)" in page
     assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"10"}
-    assert "+0 % vs last week" in page
+    assert "(now +0 %)" in page
     assert compared(page) == ["10 ms", "10 ms", "10 ms", "10 ms", "600"]
 
 
@@ -137,7 +137,7 @@ def test_comparison_says_when_yesterday_has_no_data(viewer, records, sub, now, c
         add_minute(records, sub, now - DAY - MINUTE, delivered=count, cells={cell: count})
     page = viewer.get("/overview?from=-15m&vs=day").text
     assert compared(page) == cells
-    assert ("Yesterday has no data" in page) == (not count)
+    assert ("Yesterday: none finished" in page) == (not count)
 
 
 def test_backlog_chart_shows_the_window_and_the_previous_period(viewer, records, sub, now):

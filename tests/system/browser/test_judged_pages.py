@@ -25,6 +25,7 @@ LIVE_PAGES = {
         *(f"{path}?sub={{sub}}&from=-1d" for path in SCOPED[:4]),
         "/subscriptions/{sub}?from=-1d",
         "/tenants/{tenant}?from=-1d",
+        "/overview?tenant={tenant}&from=-1d&vs=day",
     ),
     "others": ("/replays", "/tenants", "/holds", "/audit", "/event-types", "/workers"),
     "portal": ("/subscriptions", "/events", "/incidents", "/replays", "/subscriptions/{sub}"),
@@ -70,6 +71,7 @@ def count(installation, condition="true"):
 
 def test_a_count_equals_its_rows_and_one_word_means_one_thing(installation, page, as_customer):
     paths = [*SCOPED, "/overview?from=-7d", "/dlq?group=type", "/dlq?from=-1h", "/subscriptions"]
+    paths.append("/overview?from=-1d&vs=previous")
     found = []
     for tenant in installation.troubled:
         paths += [f"/tenants/{tenant}", f"/overview?tenant={tenant}&from=-7d"]
