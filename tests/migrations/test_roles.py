@@ -171,6 +171,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
     }  # fmt: skip
     allowed["worker"] |= {
         "webhook_arrange_buckets",
+        "webhook_count_outcomes",
         "webhook_closed_types",
         "webhook_closed_periods",
         "webhook_has_older_publisher",

@@ -181,6 +181,7 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_deliveries_replayed": ("tests/deliveries/bulk/test_replay_outcomes.py",),
     "webhook_replays_follow": ("tests/deliveries/bulk/test_replay_pacing.py",),
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),
+    "webhook_tenants_outcomes": ("tests/stats/test_outcomes.py",),
     "webhook_durable": ("tests/publishing/test_durability.py",),
     "webhook_subscriptions_types": ("tests/worker/sending/fanout/test_former_types.py",),
     "webhook_subscriptions_off": ("tests/dashboard/views/test_off.py",),

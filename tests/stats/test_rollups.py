@@ -31,6 +31,7 @@ from fencepost.store.statistics.rollups import (
     try_lock_rollups,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
+from support.outcomes import read_stored
 from support.stats import read_time_window_stats
 from support.trails import ExpectedStats, Walker, expected_stats, insert
 from support.transitions import ALL_ROWS, attempt, dead_letter, deliver, fail, roll
@@ -311,14 +312,14 @@ def test_lease_expiries_and_fenced_writes_are_counted(db: Connection[Any]) -> No
 def test_rollups_continue_after_a_restore_into_another_cluster(db: Connection[Any]) -> None:
     """A dump brings higher transaction ids than the cluster has reached."""
     deliver(db, make_deliveries(db, sub := make_subscription(db)))
-    db.execute("UPDATE webhook_rollup_progress SET upto = 1::bigint << 40")
+    db.execute("UPDATE webhook_rollup_progress SET upto = 2^40, outcomes_upto = 2^40")
     deliver(db, make_deliveries(db, sub))
     while not roll(db).is_caught_up:
         assert read_rollup_progress(db).upto < 1 << 40
     assert figures(db).delivered == 1
     deliver(db, make_deliveries(db, sub))
     roll(db)
-    assert figures(db).delivered == 2
+    assert figures(db).delivered == read_stored(db).arrived == 2
 
 
 def test_unread_rows_from_a_cluster_that_was_a_little_ahead_are_counted_once(db):
@@ -330,7 +331,7 @@ def test_unread_rows_from_a_cluster_that_was_a_little_ahead_are_counted_once(db)
     dead_letter(db, make_deliveries(db, make_subscription(db), 3))
     for _ in range(4):
         roll(db)
-    assert figures(db).dead == 3
+    assert figures(db).dead == read_stored(db).failed == read_stored(db).deliveries == 3
     assert db.execute("SELECT FROM webhook_incidents WHERE failed > 3").rowcount == 0
 
 

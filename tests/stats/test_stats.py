@@ -21,6 +21,7 @@ from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import list_deliveries, read_trail
 from fencepost.store.rows import read_database_time
+from fencepost.store.statistics.figures import read_period_report, resolve_time_window
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.postgres import rows_read
@@ -161,7 +162,7 @@ def test_segments_take_as_long_as_in_the_timelines(db: Connection[Any], sub: UUI
 
 
 def test_stats_json_has_the_window_states_and_percentiles(db: Connection[Any], sub: UUID) -> None:
-    shown = stats_json(read_time_window_stats(db, sub=sub))
+    shown = stats_json(read_period_report(db, resolve_time_window(db), sub, None))
     assert shown["subscription_id"] == str(sub)
     assert shown["from"].endswith("Z")
     assert shown["states"]["DELIVERED"] == 3

@@ -143,8 +143,9 @@ def roll_up_new_trail_rows(
     conn.execute(_SQL.force_index_scans_and_hash_joins)
     if progress.are_outcomes_behind:
         stop = fetch_value(conn, _SQL.read_outcomes_batch_end_xid, {"rows": rows})
-        conn.execute(_SQL.count_outcomes, {"stop": stop}, prepare=False)
-        return RollupBatchResult(0, is_caught_up=False)
+        if stop < progress.upto:
+            conn.execute(_SQL.count_outcomes, {"stop": stop}, prepare=False)
+            return RollupBatchResult(0, is_caught_up=False)
     conn.execute(
         _SQL.record_published_event_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False
     )
