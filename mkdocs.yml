@@ -37,6 +37,7 @@ nav:
       - Serve customers:
           - guides/tenants.md
           - guides/portal.md
+          - guides/product.md
           - guides/event-types.md
           - guides/expressions.md
           - guides/endpoints.md

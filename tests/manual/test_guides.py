@@ -17,6 +17,7 @@ WITH_A_RIG_OF_THEIR_OWN = {
     "django": "manual/test_django.py",
     "fastapi": "manual/test_fastapi.py",
     "flask": "manual/test_flask.py",
+    "product": "manual/test_product.py",
     "switching": "manual/test_switching.py",
     "production": "manual/test_production.py",
     "single-sign-on": "manual/test_production.py",
