@@ -45,11 +45,11 @@ _DEMO_LOOP_INTERVAL_SECONDS: Final = 0.2
 def demo_command(seconds: float | None) -> None:
     """Run a demo with sample customers and traffic.
 
-    Starts everything that `fencepost up` does, with three dozen customers and two generated days
-    of history. From then on the traffic is real: one endpoint is flaky, one has dead letters to
-    replay, and one has an outage that ends by itself after a minute or two. A worker is frozen so
-    that another takes over. Prints links to two customers' portals, and to an application that
-    embeds them.
+    Starts everything that `fencepost up` does, with three dozen customers and a generated history:
+    two days of events, and five months of daily counts in which the last week got worse. From then
+    on the traffic is real: one endpoint is flaky, one has dead letters to replay, and one has an
+    outage that ends by itself after a minute or two. A worker is frozen so that another takes over.
+    Prints links to two customers' portals, and to an application that embeds them.
 
     Ctrl-C stops everything. The demo has an embedded database of its own, which stays in the folder
     `demo` of FENCEPOST_HOME.

@@ -4,7 +4,7 @@ import os
 import socket
 from typing import Final
 
-from fencepost.demo.customers import DOWN_ENDPOINT, RETURNING_ENDPOINT
+from fencepost.demo.customers import DOWN_ENDPOINT, RETENTION, RETURNING_ENDPOINT
 from fencepost.demo.receivers import ReceiverServer
 from fencepost.settings import Settings
 
@@ -13,6 +13,7 @@ _DEFAULT_ENV_VARS: Final = {
     "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
     "FENCEPOST_ALLOW_HTTP": "1",
     "FENCEPOST_PORTAL_NAME": "Demo Shop",
+    "FENCEPOST_RETENTION_DAYS": str(RETENTION.days),
     "FENCEPOST_LEASE_SECONDS": "6",  # short, so that a frozen worker's lease is soon taken over
 }
 

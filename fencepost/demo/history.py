@@ -1,4 +1,4 @@
-"""Generates two days before the demo starts: events, deliveries and their whole trails.
+"""Generates the days before the demo starts: events, deliveries and their whole trails.
 
 Their producer and their worker are named ``generated``. Payloads are real, so they can be replayed.
 """
@@ -15,13 +15,16 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection
+from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy, classify_attempt_result
 from fencepost.deliveries.states import Fact, State
+from fencepost.demo.counts import invent_counts
 from fencepost.demo.customers import (
     BRIEF_OUTAGE,
     DOWN_ENDPOINT,
     EVENT_INTERVAL,
+    RETENTION,
     RETRY_SCHEDULE,
     RETURNING_ENDPOINT,
     DemoEndpoint,
@@ -34,17 +37,23 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import seal_refs
 from fencepost.ids import uuid7
 from fencepost.models import AttemptResult
+from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.queries import load_named_statements
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.text import mask_url
 
 FAKE_NODE_AND_WORKER_NAME: Final = "generated"
-HISTORY_DURATION: Final = timedelta(days=2)
+HISTORY_DURATION: Final = RETENTION + MINUTE_ROLLUP_RETENTION
+"""As long as statistics are kept. Workers count the oldest day, and then delete its events."""
 
 _SQL: Final = load_named_statements("demo.sql")
 _ROWS_PER_BATCH: Final = 1000
 _EVENTS_IN_BRIEF_OUTAGE: Final = 4
+_LEAST_TRAFFIC: Final = 0.05  # relative to now
+_DAILY_WAVE: Final = 0.1
+_EVENTS_PER_DAY: Final = timedelta(days=1) / EVENT_INTERVAL * (_LEAST_TRAFFIC + _DAILY_WAVE / 2)
 _JSON_CONTENT_TYPE: Final = "application/json"
 _HOUR: Final = timedelta(hours=1)
 _MILLISECOND: Final = timedelta(milliseconds=1)
@@ -68,19 +77,28 @@ class HistoryInputs:
 
 
 def insert_generated_history(conn: Connection[Any], installation: HistoryInputs) -> None:
-    """Generate history for the time since the last event, at most two days.
+    """Generate history for the time since the last event. Its older part has only counts.
 
     ``conn`` needs the owner role and no open transaction. The rows are generated before the
     transaction starts, since on a busy machine that would exceed the idle-in-transaction timeout.
     """
-    now, since = next(conn.execute(_SQL.read_period_to_generate, {"length": HISTORY_DURATION}))
+    ((now, last_event_at, since),) = conn.execute(
+        _SQL.read_period_to_generate, {"length": HISTORY_DURATION}
+    )
     history = _HistoryRowBuilder(installation, now)
     random = Random(now.timestamp())  # noqa: S311 - no secret
     for at, tenant in _generate_past_events(since, now, random):
         history.add_event(SampleShopEvent.make_random(at, tenant, random), at, random)
+    subs = {one: id_ for one, id_ in installation.subscriptions.items() if one.has_history}
+    counts = invent_counts(
+        subs, since=last_event_at, until=since, now=now, events_per_day=_EVENTS_PER_DAY
+    )
     params = {
         "since": since,
-        "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
+        "subs": list(subs.values()),
+        "added_at": [one.added_at(now) for one in subs],
+        "counts": Jsonb(counts),
+        "all": ALL_SUBSCRIPTIONS_ID,
     }
     with conn.transaction():
         conn.execute(_SQL.allow_inserting_finished_deliveries)
@@ -92,6 +110,8 @@ def insert_generated_history(conn: Connection[Any], installation: HistoryInputs)
         for batch in _split_into_batches(history.rows["events"]):
             index_refs_for_search(conn, installation.keyring, [row[0] for row in batch])
         conn.execute(_SQL.backdate_to_history_start, params)
+        if counts:
+            conn.execute(_SQL.add_counts_before_history, params)
 
 
 def _split_into_batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
@@ -141,7 +161,7 @@ def _generate_past_event_times(
 def _traffic_relative_to_now(hours_ago: float) -> float:
     """Return the traffic relative to now: a daily wave, plus a rush in the last few hours."""
     wave = math.cos(math.pi * (hours_ago - 20) / 24) ** 2
-    return 0.06 + 0.15 * wave + 0.8 * math.exp(-((hours_ago / 2.2) ** 2))
+    return _LEAST_TRAFFIC + _DAILY_WAVE * wave + 0.8 * math.exp(-((hours_ago / 2.2) ** 2))
 
 
 class _HistoryRowBuilder:
@@ -152,7 +172,7 @@ class _HistoryRowBuilder:
         self._now = now
         self._endpoints = defaultdict(list)
         for endpoint in installation.subscriptions:
-            if not endpoint.expressions:
+            if endpoint.has_history:
                 self._endpoints[endpoint.tenant].append((endpoint, evenly_spread_fractions()))
         self.rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
 

@@ -12,6 +12,7 @@ from fencepost.demo.customers import (
     DOWN_ENDPOINT,
     ENDPOINTS,
     EVENT_TYPES,
+    MAX_ENDPOINTS_BY_TENANT,
     NAME_BY_TENANT,
     RETRY_SCHEDULE,
     TENANTS_WITH_PORTAL_LINKS,
@@ -54,7 +55,8 @@ def seed_database(
     with connect("dashboard") as conn, conn.transaction():
         ids = subscribe_receivers(conn, keyring, specs, actor=actor)
         for tenant, name in NAME_BY_TENANT.items():
-            update_tenant(conn, tenant, {"name": name}, actor=actor)
+            fields = {"name": name, "max_endpoints": MAX_ENDPOINTS_BY_TENANT.get(tenant)}
+            update_tenant(conn, tenant, fields, actor=actor)
         seed_event_catalogue(conn, actor=actor)
     dashboard_url = dashboard_url_from_bind(settings)
     receivers.back_url = f"{dashboard_url}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
@@ -90,7 +92,7 @@ def build_subscription_specs(
         preset = endpoint.retry_preset
         schedule = {"retry_preset": preset} if preset else RETRY_SCHEDULE
         specs[endpoint] = parse_subscription_spec(
-            {**fields, **schedule, **endpoint.expressions}, rules
+            {**fields, **schedule, **endpoint.expressions, **endpoint.options}, rules
         )
     return specs
 

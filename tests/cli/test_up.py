@@ -10,6 +10,7 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,17 @@ import requests
 
 from fencepost.demo.customers import ENDPOINTS
 from fencepost.local.postgres import EmbeddedServer
+from fencepost.stats.figures import DAY, TimeWindow, round_down_to_period
+from fencepost.stats.outcomes import Outcomes
 from fencepost.store.access.identities import authenticate_token, create_token
+from fencepost.store.statistics.outcomes import (
+    list_worsened_tenants,
+    read_outcome_series,
+    read_outcomes,
+)
 from support.hosting import read_only_variables
 from support.local import Command, processes_of, wait_until_nothing_runs
+from support.outcomes import recount
 from support.ports import free_port
 from support.waiting import eventually
 
@@ -165,6 +174,27 @@ def test_up_exits_when_its_worker_cannot_start(
     wait_until_nothing_runs(home)
 
 
+def check_the_demos_figures(demo: Command, conn: psycopg.Connection[Any]) -> None:
+    figures = json.loads(demo.run("stats", "--from", "-2d", "--json").stdout)
+    assert figures["states"]["DELIVERED"] > 5_000
+    conn.execute("SET search_path = webhooks")
+    today = round_down_to_period(datetime.now(UTC), DAY)
+
+    def days(since, until):
+        return TimeWindow(today - since * DAY, today - until * DAY)
+
+    kept = days(1, 0.125)
+    within = "created_at >= %s AND created_at < %s"
+    assert read_outcomes(conn, kept) == recount(conn, within, kept.since, kept.until)
+    daily = read_outcome_series(conn, [days(n + 1, n) for n in range(139, 0, -1)])
+    assert all(1_000 < each.deliveries < 4_000 for each in daily), "no day is lost or doubled"
+    assert read_outcomes(conn, days(140, 1)) == sum(daily, Outcomes()), "months agree with days"
+    assert read_outcomes(conn, days(400, 155)).deliveries == 0
+    worse = list_worsened_tenants(conn, days(13, 6), days(6, -1), limit=2)
+    assert {each.name for each in worse} == {"Globex", "Oakline Dental"}
+    assert recount(conn, "event_type = 'fencepost.app.endpoint.added'").arrived == len(ENDPOINTS)
+
+
 def test_demo_shows_a_retry_a_fenced_write_an_outage_and_a_replay(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
@@ -196,8 +226,8 @@ def test_demo_shows_a_retry_a_fenced_write_an_outage_and_a_replay(
     assert "] DELIVERED" in waited
     assert "] FAILED" not in waited, "it was published during the outage, and got no request then"
     demo.run("verify").check_returncode()
-    figures = json.loads(demo.run("stats", "--from", "-2d", "--json").stdout)
-    assert figures["states"]["DELIVERED"] > 5_000
+    with EmbeddedServer(home / "demo") as server, psycopg.connect(server.superuser_url()) as conn:
+        check_the_demos_figures(demo, conn)
 
     repaired = requests.post(f"{receivers}/repair", timeout=20, allow_redirects=False)
     assert "/incidents/latest?sub=" in repaired.headers["Location"]
