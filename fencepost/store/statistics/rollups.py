@@ -142,7 +142,7 @@ def roll_up_new_trail_rows(
     # trail would scan the whole table.
     conn.execute(_SQL.force_index_scans_and_hash_joins)
     if progress.are_outcomes_behind:
-        stop = fetch_value(conn, _SQL.read_outcomes_batch_end_xid, {"rows": rows})
+        ((stop,),) = conn.execute(_SQL.read_outcomes_batch_end_xid, {"rows": rows})
         if stop < progress.upto:
             conn.execute(_SQL.count_outcomes, {"stop": stop}, prepare=False)
             return RollupBatchResult(0, is_caught_up=False)
