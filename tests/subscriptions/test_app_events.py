@@ -215,6 +215,7 @@ def test_nobody_can_publish_one(site, settings):
 def test_a_removal_arrives_after_its_tenant_is_erased_and_names_nobody(site):
     app = site.listen()
     id_ = site.subscribe(name="Dana's laptop", tenant="acme", url="http://127.0.0.1/dana")
+    site.calls.patch(f"/subscriptions/{id_}", json={"metadata": {"crm": "c-77"}})
     gone = site.subscribe(name="gone", tenant="acme")
     site.calls.call("DELETE", f"/subscriptions/{gone}")
     site.calls.post(f"/subscriptions/{id_}/pause", json={})
@@ -230,8 +231,23 @@ def test_a_removal_arrives_after_its_tenant_is_erased_and_names_nobody(site):
 
     (event,) = [each for each in site.heard() if each["tenant"] == "acme"]
     assert (event["endpoint"]["id"], event["actor"]) == (id_, "token robot")
-    assert brief([event]) == [("removed", 3, "removed")]
+    assert brief([event]) == [("removed", 4, "removed")]
+    assert event["endpoint"]["metadata"] == {"crm": "c-77"}
     assert "dana" not in json.dumps(event).lower()
+
+
+def test_a_managed_hooks_410_is_a_removal_and_no_dead_letter(site):
+    site.subscribe(name="zap", tenant="acme", managed=True)
+    site.listen()
+    site.statuses["zap"] = 410
+    site.publish()
+    site.publish()
+    site.send()
+    site.run_upkeep(3600)
+
+    (event,) = site.heard()
+    assert brief([event]) == [("removed", 2, "removed")]
+    assert event["actor"].startswith("worker ")
 
 
 def test_a_change_that_commits_beside_a_new_subscriber_is_listed_or_told(site, db_url):
