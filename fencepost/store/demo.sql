@@ -39,8 +39,9 @@ COPY webhook_responses (delivery_id, attempt, sealed, created_at) FROM STDIN
 
 -- name: backdate_to_history_start
 -- Backdate the subscriptions and their tenants. Backdate the start of the statistics (webhook_rollup_progress) too,
--- so that workers count the generated trail.
+-- so that workers count the generated trail, and give them a minute for that before they delete its oldest day.
 WITH
+retention AS (UPDATE webhook_retention SET due_at = fencepost_now() + interval '1 minute'),
 subscriptions AS (
     UPDATE webhook_subscriptions s SET created_at = n.added_at
       FROM unnest(%(subs)s::uuid[], %(added_at)s::timestamptz[]) AS n(id, added_at)
