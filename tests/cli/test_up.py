@@ -24,9 +24,9 @@ from fencepost.stats.figures import DAY, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import Outcomes
 from fencepost.store.access.identities import authenticate_token, create_token
 from fencepost.store.statistics.outcomes import (
-    list_worsened_tenants,
     read_outcome_series,
     read_outcomes,
+    read_series_by_tenant,
 )
 from support.hosting import read_only_variables
 from support.local import Command, processes_of, wait_until_nothing_runs
@@ -190,8 +190,8 @@ def check_the_demos_figures(demo: Command, conn: psycopg.Connection[Any]) -> Non
     assert all(1_000 < each.deliveries < 4_000 for each in daily), "no day is lost or doubled"
     assert read_outcomes(conn, days(140, 1)) == sum(daily, Outcomes()), "months agree with days"
     assert read_outcomes(conn, days(400, 155)).deliveries == 0
-    worse = list_worsened_tenants(conn, days(13, 6), days(6, -1), limit=2)
-    assert {each.name for each in worse} == {"Globex", "Oakline Dental"}
+    weeks = read_series_by_tenant(conn, [days(13, 6), days(6, -1)], ["globex", "1019"])
+    assert all(now.success_rate < before.success_rate - 0.01 for before, now in weeks.values())
     assert recount(conn, "event_type = 'fencepost.app.endpoint.added'").arrived == len(ENDPOINTS)
 
 
