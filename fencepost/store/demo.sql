@@ -8,7 +8,7 @@ SELECT e.incident_id FROM webhook_down_endpoints e JOIN webhook_subscriptions s 
 -- Now, the start of the counts and the start of the events. Both follow the shop's newest event, so a second run
 -- continues the first.
 SELECT fencepost_now(), n.at, greatest(n.at, date_trunc('hour', fencepost_now() - %(length)s, 'UTC'))
-  FROM coalesce((SELECT e.created_at FROM webhook_events e WHERE e.event_type NOT LIKE 'fencepost.%%'
+  FROM coalesce((SELECT e.created_at FROM webhook_events e WHERE NOT {is_reserved_type(e.event_type)}
                   ORDER BY e.id DESC LIMIT 1), 'epoch') AS n(at)
 
 -- name: allow_inserting_finished_deliveries
