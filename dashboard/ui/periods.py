@@ -103,6 +103,14 @@ class StatisticsPageParams:
         """The ``explanation`` for figures that are not kept as long as the outcomes."""
         return f"{explain_what_is_kept(self.window)} {self.explanation}".strip()
 
+    def explain_no_deliveries(self) -> str:
+        """Return why the list of ``filter_of_list`` is empty."""
+        if self.is_automatic:
+            return "There are no deliveries."
+        if self.window.since < known_since().deliveries:
+            return "No delivery of this period is still kept."
+        return "No delivery was created in this period."
+
     @property
     def start_as_url_param(self) -> str:
         """The period's start, formatted as the URL parameter ``from``."""

@@ -29,7 +29,7 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.lists import name_destinations
 from fencepost.dashboard.ui.names import subscription_names_by_id
-from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
+from fencepost.dashboard.ui.periods import StatisticsPageParams, known_since, read_period
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
 from fencepost.health.alerts import Alert, AlertKind
@@ -62,6 +62,7 @@ from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
     read_rollup_checksum,
 )
+from fencepost.store.statistics.outcomes import read_outcomes
 from fencepost.store.statistics.trends import list_overdue_deliveries
 
 blueprint = Blueprint("overview", __name__)
@@ -430,9 +431,12 @@ def _paused_or_unreplayed_incidents(
 
 
 def has_no_deliveries() -> bool:
-    """Return whether there are no deliveries at all."""
+    """Return whether there are no deliveries at all, not even in the daily counts."""
     newest = select(Delivery.id).order_by(Delivery.id.desc()).limit(1)
-    return db.session.scalar(newest) is None
+    if db.session.scalar(newest) is not None:
+        return False
+    ever = TimeWindow(known_since().counts, g.now)
+    return not read_outcomes(ctx.conn, ever, tenant=g.actor.tenant).deliveries
 
 
 def _summarize_workers(status: InstallationStatus) -> WorkerSummary:

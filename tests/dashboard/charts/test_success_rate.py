@@ -119,7 +119,7 @@ def test_without_a_worker_the_rate_and_the_comparison_are_not_known(viewer, reco
 
 
 @pytest.mark.slow
-def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, records, sub):
+def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, as_role, records, sub):
     stop_time(records.conn, NOW - 100 * DAY)
     always = records.subscription("erp", tenant="globex").id
     own = records.subscription("<own>").id
@@ -143,6 +143,11 @@ def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, records, s
     assert "from 0 to 15, led by shop" in text(viewer.get(html.unescape(url)).text, "comparison")
     page = viewer.get("/overview?from=-7d&vs=week&tenant=globex").text
     assert text(page, "comparison") == "Nothing is noticeably worse than last week."
+
+    bound = as_role("operator")
+    records.conn.execute("UPDATE webhook_users SET tenant = 'acme' WHERE role = 'operator'")
+    said = text(bound.get("/overview?from=-7d&vs=week").text, "comparison")
+    assert "to 97.1 %, led by shop; dead letters rose from 0 to 15, led by shop" in said
 
 
 @pytest.mark.slow
@@ -172,3 +177,11 @@ def test_a_period_past_what_is_kept_says_what_is_not_known(viewer, records, sub)
     assert "not known</span>" in viewer.get("/subscriptions?from=-60d&to=-40d").text
     page = viewer.get("/overview?from=2024-11-01&to=2024-12-01").text
     assert text(page, "tile-success").endswith("Not known")
+
+
+def test_the_rate_outlasts_the_last_delivery(viewer, records, sub):
+    add_outcomes(records.conn, [(sub, NOW - 50 * DAY, Outcomes(3, 1))])
+    records.conn.execute("UPDATE webhook_rollup_progress SET expired_upto = '2025-03-06 12:00Z'")
+    page = viewer.get("/overview?from=-90d").text
+    assert tiles(page)["success"][0] == "75.0"
+    assert "is still kept" in text(page, "latest")
