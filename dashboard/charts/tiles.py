@@ -84,8 +84,8 @@ class Tiles:
     @property
     def first_try_success_change(self) -> float | None:
         """The change in the first-attempt success rate, in percentage points."""
-        now = self.figures and self.figures.first_try_rate
-        before = self.before.metrics and self.before.metrics.first_try_rate
+        now = self.figures.first_try_rate if self.figures else None
+        before = self.before.metrics.first_try_rate if self.before.metrics else None
         return None if now is None or before is None else 100 * (now - before)
 
     @property
@@ -118,7 +118,7 @@ def read_tiles(
         period,
         standing,
         read_success_tile(period, standing, is_obstructed=is_obstructed),
-        kept and (figures or _read_metrics(period, kept.window)),
+        (figures or _read_metrics(period, kept.window)) if kept else None,
         _read_earlier_figures(period, since),
         since,
     )

@@ -119,7 +119,7 @@ def test_without_a_worker_the_rate_and_the_comparison_are_not_known(viewer, reco
 
 
 @pytest.mark.slow
-def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, as_role, records, sub):
+def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, app, records, sub):
     stop_time(records.conn, NOW - 100 * DAY)
     always = records.subscription("erp", tenant="globex").id
     own = records.subscription("<own>").id
@@ -144,9 +144,9 @@ def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, as_role, r
     page = viewer.get("/overview?from=-7d&vs=week&tenant=globex").text
     assert text(page, "comparison") == "Nothing is noticeably worse than last week."
 
-    bound = as_role("operator")
-    records.conn.execute("UPDATE webhook_users SET tenant = 'acme' WHERE role = 'operator'")
-    said = text(bound.get("/overview?from=-7d&vs=week").text, "comparison")
+    bound = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
+    page = app.test_client().get("/overview?from=-7d&vs=week", headers=bound).text
+    said = text(page, "comparison")
     assert "to 97.1 %, led by shop; dead letters rose from 0 to 15, led by shop" in said
 
 
