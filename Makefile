@@ -256,13 +256,15 @@ test-systemd: needs.systemd setup ## the manual's installation, on a Debian in Q
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
 	TEST_EXAMPLES=200 $(PYTEST) -s tests/dashboard/api/test_conformance.py
 
-model: model.steps model.people model.small model.outages model.sources ## random sequences of workers, people and faults; STORIES=300, HISTORIES=100, OUTAGES=100, SOURCES=100, SEED=7
+model: model.steps model.people model.small model.months model.outages model.sources ## random sequences of workers, people and faults; STORIES=300, HISTORIES=100, OUTAGES=100, SOURCES=100, SEED=7
 model.steps: setup
 	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/system/simulation/test_model.py
 model.people: setup
 	TEST_HISTORIES='$(or $(HISTORIES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) -s tests/system/simulation/test_histories.py
 model.small: setup
 	TEST_HISTORIES='$(or $(HISTORIES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) --show-capture=no tests/system/simulation/test_small_installations.py
+model.months: setup
+	TEST_HISTORIES='$(or $(HISTORIES),10)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) --show-capture=no tests/system/simulation/test_two_months.py
 model.outages: setup
 	TEST_OUTAGES='$(or $(OUTAGES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/worker/outages/test_seeded_outages.py
 model.sources: setup

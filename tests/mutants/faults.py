@@ -13,6 +13,7 @@ _CRASH_COSTS: Final = "tests/worker/sending/leases/test_crash_costs.py"
 _INCIDENT_RULES: Final = "tests/health/test_incident_rules.py"
 _REPLAYS: Final = "tests/system/simulation/test_replays.py"
 _REQUEUE: Final = "tests/deliveries/bulk/test_requeue.py"
+_TWO_MONTHS: Final = "tests/system/simulation/test_two_months.py"
 _TEST_EVENTS: Final = "tests/worker/sending/test_test_events.py"
 _WORKER: Final = "tests/worker/test_worker.py"
 _WORKER_FAULTS: Final = "tests/worker/test_worker_faults.py"
@@ -41,6 +42,27 @@ FAULTS: Final = [
             ("a customer is told of an incident again", "n.since >= i.began_at", "false"),
             ("a notice is mailed again", "n.reason <> coalesce(n.told, 'recovered')", "true"),
         )
+    ),
+    Fault(
+        "a resend that fails takes back an arrival",
+        "migrations/sql/0143_outcomes.sql",
+        "'DELIVERED' = ANY (states)",
+        "'DELIVERED' = states[cardinality(states)]",
+        (_TWO_MONTHS,),
+    ),
+    Fault(
+        "the application does not hear of a new name",
+        "migrations/sql/0144_app_events.sql",
+        "'{changed_in, ",
+        "'{name, changed_in, ",
+        (_TWO_MONTHS,),
+    ),
+    Fault(
+        "the operator's concurrency applies although the customer's is lower",
+        "fencepost/store/conditions.sql",
+        "least(s.max_in_flight, s.customer_max_in_flight)",
+        "coalesce(s.max_in_flight, s.customer_max_in_flight)",
+        (_TWO_MONTHS,),
     ),
     Fault(
         "a shared commit accepts a revoked token",

@@ -294,6 +294,12 @@ class Simulation:
             while steps[thread]() == 0:
                 pass
 
+    def roll_up(self) -> None:
+        """Let the next worker bring the statistics up to date, if they are due."""
+        job = self._next_worker("statistics").jobs["statistics"]
+        while job.run() == 0:
+            pass
+
     def feed_replays(self) -> None:
         """Let the next worker hand over what the replays may send now, and send nothing."""
         job = self._next_worker("replays").jobs["replays"]

@@ -10,6 +10,7 @@ from support.small_ledger import (
     HOUR,
     MINUTE,
     WRONG_TYPE,
+    Change,
     Span,
     Trouble,
     overlaps,
@@ -73,9 +74,11 @@ class History:
         self._publish_to_all()
         self.wait(rng.uniform(MINUTE, HOUR))
 
-    def _add_endpoint(self, name, tenant, *, is_ordered=False):
+    def _add_endpoint(self, name, tenant, *, is_ordered=False, **fields):
         self.say(f"{name} is added{', ordered' if is_ordered else ''}.")
-        return self.world.add_endpoint(name, tenant, is_ordered=is_ordered)
+        endpoint = self.world.add_endpoint(name, tenant, is_ordered=is_ordered, **fields)
+        self._note(endpoint, "added", name=name, state="active", **fields)
+        return endpoint
 
     def _add_strict_endpoint(self, tenant):
         """Add a second endpoint, which chose notices about the first but has no route for them."""
@@ -98,6 +101,7 @@ class History:
         for days in (5, 9, 9):
             self.wait(days * DAY, at_most_every=inf)
             self.world.look()
+        self.world.count()
 
     # Time, events and servers
 
@@ -140,18 +144,27 @@ class History:
         self.say(f"{endpoint.name} is tested.")
         self.calls.post(f"/subscriptions/{endpoint.id}/test", json={}, status=202)
 
+    def _note(self, endpoint, verb, actor="robot", **fields):
+        self.ledger.changes.append(Change(self.world.now, endpoint, verb, actor, fields))
+
+    def _patch(self, endpoint, **fields):
+        self.calls.patch(f"/subscriptions/{endpoint.id}", json=fields)
+        self._note(endpoint, "changed")
+
     def _edit(self, endpoint):
         new = self.rng.randrange(10**9)
         url = {"url": f"https://{endpoint.name}.example/{new}"}
         change = self.rng.choice([url, {"headers": {"Authorization": f"Bearer {new}"}}])
         self.say(f"{endpoint.name} gets {change}.")
-        self.calls.patch(f"/subscriptions/{endpoint.id}", json=change)
+        self.ledger.secrets.append(str(new))
+        self._patch(endpoint, **change)
         endpoint.repairs.append(self.world.now)
 
     def _pause(self, endpoint):
         self.say(f"{endpoint.name} is paused.")
         self.calls.post(f"/subscriptions/{endpoint.id}/pause", json={})
         endpoint.pauses.append(Span(self.world.now))
+        self._note(endpoint, "changed", state="paused")
 
     def _resume_if_paused(self, endpoint):
         self.world.look()
@@ -159,6 +172,7 @@ class History:
             self.say(f"{endpoint.name} is resumed.")
             self.calls.post(f"/subscriptions/{endpoint.id}/resume", json={})
             endpoint.pauses[-1].until = self.world.now
+            self._note(endpoint, "changed", state="active")
 
     def _test_during_pause(self, endpoint):
         self._pause(endpoint)
@@ -301,9 +315,8 @@ class History:
         """The workers are restarted without the setting that allows a customer's URL."""
         world = self.world
         self.say(f"{endpoint.name} gets a plain URL, which the workers forbid.")
-        address = f"/subscriptions/{endpoint.id}"
         # Another scheme is another origin, which keeps no headers.
-        self.calls.patch(address, json={"url": f"http://{endpoint.name}.example/", "headers": None})
+        self._patch(endpoint, url=f"http://{endpoint.name}.example/", headers=None)
         world.simulation.restart_workers(allow_http=0)
         endpoint.bans.append(Span(world.now))
         self._publish(endpoint, 2)
@@ -311,7 +324,7 @@ class History:
         self.wait(self.rng.choice([2, 15, 50]) * MINUTE)
         self.say("The workers get the setting.")
         world.simulation.restart_workers(allow_http=1)
-        self.calls.patch(address, json={"url": f"https://{endpoint.name}.example/"})
+        self._patch(endpoint, url=f"https://{endpoint.name}.example/")
         endpoint.bans[-1].until = world.now
         world.expect_mail(12 * MINUTE, 18 * MINUTE)
         self.wait(20 * MINUTE)
@@ -337,7 +350,7 @@ class History:
         world.look()
         self._discard_wrong_events(since)
         for each in wrong:
-            each.discarded_at = world.now
+            each.discards.append(world.now)
         self.calls.post(f"/holds/{hold['id']}/release", json={})
         self.ledger.holds[-1].until = world.now
         self.wait(15 * MINUTE)
@@ -405,3 +418,4 @@ class History:
         self.say(f"{endpoint.name} is removed.")
         self.calls.call("DELETE", f"/subscriptions/{endpoint.id}", status=204)
         endpoint.removed_at = self.world.now
+        self._note(endpoint, "removed")

@@ -4,9 +4,11 @@ It is read once the history is over and every retry has ended. So an event that 
 was given up. Times are seconds since the history began. Nothing of the product is imported.
 """
 
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
+from itertools import pairwise
 from math import inf
 
 MINUTE = 60
@@ -16,6 +18,10 @@ ABOUT_THE_ENDPOINT = (301, 302, 303, 307, 308, 401, 403, 404, 405)
 """The statuses that the guides' settings retry."""
 WRONG_TYPE = "invoice.corrected"
 """The type that a bad deploy gets wrong, and that the operator holds."""
+APPLICATION = "application"
+"""The name of the endpoint that listens to ``fencepost.app.*``."""
+CARD = "4242424242424242"
+"""What every payload holds."""
 
 
 def format_time(at):
@@ -74,14 +80,38 @@ class Request:
 
 @dataclass(eq=False)
 class Delivery:
-    """An event for one endpoint."""
+    """An event for one endpoint.
+
+    Attributes:
+        published_at: for an event of Fencepost's own, when it first came.
+        replays: when somebody had it sent again.
+    """
 
     event_id: str
     endpoint: Endpoint
     type: str
     published_at: float
-    discarded_at: float = inf
     requests: list[Request] = field(default_factory=list)
+    replays: list[float] = field(default_factory=list)
+    discards: list[float] = field(default_factory=list)
+    body: bytes = b""
+
+    @property
+    def discarded_at(self):
+        return min(self.discards, default=inf)
+
+    @property
+    def rounds(self):
+        """Return what came before its first replay, and each replay, as deliveries of their own."""
+        return [
+            replace(
+                self,
+                published_at=since,
+                discards=[at for at in self.discards if since <= at < until],
+                requests=[each for each in self.requests if since <= each.at < until],
+            )
+            for since, until in pairwise([self.published_at, *self.replays, inf])
+        ]
 
     @property
     def is_notice(self):
@@ -107,13 +137,19 @@ class Endpoint:
         requests: all but tests.
         repairs: when it passed a test, or got a new URL or credential.
         bans: when the workers' settings forbade its URL.
+        erased_at: when its tenant was removed.
+        discards_at_removal: whether what waits for it is then discarded, and not given up.
     """
 
     id: str
     name: str
     tenant: str | None
     is_ordered: bool
+    event_types: list[str]
+    is_off: bool = False
     removed_at: float = inf
+    erased_at: float = inf
+    discards_at_removal: bool = False
     deliveries: list[Delivery] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
     repairs: list[float] = field(default_factory=list)
@@ -168,6 +204,40 @@ class Look:
     health: dict[Endpoint, str]
     incidents: list[Incident]
     event_ids: set[str]
+    subscriptions: list[dict[str, object]]
+    with_dead_letters: set[str]  # subscriptions' ids
+
+
+@dataclass
+class Count:
+    """What was said of some days' deliveries, for an endpoint, a tenant or, with None, all."""
+
+    at: float
+    source: str
+    of: Endpoint | str | None
+    days: Sequence[int]
+    figures: dict[str, float | None]
+
+
+@dataclass
+class Change:
+    """An endpoint was added, changed or removed. ``actor`` is a pattern."""
+
+    at: float
+    endpoint: Endpoint
+    verb: str
+    actor: str
+    fields: dict[str, object]
+
+
+@dataclass
+class Pace:
+    """The lower of an endpoint's limits, while a backlog was sent."""
+
+    endpoint: Endpoint
+    span: Span
+    rate: float = inf
+    in_flight: float = inf
 
 
 @dataclass
@@ -181,6 +251,10 @@ class SmallLedger:
     proxy_outages: list[Span] = field(default_factory=list)
     mail: list[Mail] = field(default_factory=list)
     looks: list[Look] = field(default_factory=list)
+    counts: list[Count] = field(default_factory=list)
+    changes: list[Change] = field(default_factory=list)
+    paces: list[Pace] = field(default_factory=list)
+    secrets: list[str] = field(default_factory=list)
     story: list[tuple[float, str]] = field(default_factory=list)
 
     @property
@@ -193,7 +267,7 @@ class SmallLedger:
 
     def is_final(self, request):
         """Whether the answer ends its delivery, whatever is left of its schedule."""
-        return request.status in {200, 422}
+        return request.status in {200, 410, 422}
 
     def is_spent(self, delivery):
         """Whether its last request was one after which it may be given up."""
@@ -210,6 +284,17 @@ class SmallLedger:
         if self.is_spent(delivery):
             return delivery.requests[-1].at
         return min(delivery.discarded_at, delivery.endpoint.removed_at)
+
+    def times_given_up(self, delivery):
+        """Return each time at which it became a dead letter. A replay may end as one again."""
+        endpoint = delivery.endpoint
+        times = []
+        for each in delivery.rounds:
+            if self.is_spent(each):
+                times += [] if each.has_arrived else [each.requests[-1].at]
+            elif endpoint.removed_at < each.discarded_at and not endpoint.discards_at_removal:
+                times.append(endpoint.removed_at)
+        return times
 
     def waiting(self, endpoint, at):
         return [each for each in endpoint.deliveries if each.published_at <= at < self.end_of(each)]

@@ -3,17 +3,27 @@
 It reads the product's tables only to find that moment. The ledger gets what people can see.
 """
 
+import random
 from collections import defaultdict
-from datetime import datetime
+from datetime import datetime, timedelta
+from fnmatch import fnmatch
 from functools import partial
+from itertools import groupby
 from math import inf
 from urllib.parse import urlsplit
+from uuid import UUID
 
 from fencepost.models import AttemptResult, ErrorClass
+from fencepost.stats.figures import TimeWindow
+from fencepost.store.statistics.outcomes import read_outcome_series
+from support.commands import Commands
 from support.ledger import RETENTION
+from support.simulation import LEASE
 from support.small_ledger import (
+    CARD,
     DAY,
     MINUTE,
+    Count,
     Delivery,
     Endpoint,
     Incident,
@@ -27,10 +37,12 @@ from support.small_ledger import (
 )
 from support.world import BaseWorld
 
+_PAYLOAD = f'{{"card": "{CARD}"}}'.encode()
+_FIGURES = ("deliveries", "arrived", "failed", "open", "success_rate")
 _SENDING_JOBS = ("incidents", "deferrals", "rests", "routes")
 _TELLING_JOBS = ("notices", "alerts", "mail")
 _CLEANING_JOBS = (
-    *("removed subscriptions", "old dead letters", "dead letter counts"),
+    *("erasure", "removed subscriptions", "old dead letters", "dead letter counts"),
     *("retention", "upkeep", "accounts"),
 )
 
@@ -56,7 +68,7 @@ def accept(_delivery):
 class SmallWorld(BaseWorld):
     """``servers`` has a function for each endpoint, which returns a status and a Retry-After."""
 
-    def __init__(self, url, settings, endpoint_keyring, *, dead_letter_days, **options):
+    def __init__(self, url, settings, endpoint_keyring, environ, *, dead_letter_days, **options):
         if dead_letter_days:
             settings = partial(settings, dead_letter_retention_days=dead_letter_days)
         super().__init__(url, settings, endpoint_keyring, **options)
@@ -65,11 +77,13 @@ class SmallWorld(BaseWorld):
             (dead_letter_days or inf) * DAY,
             self.simulation.now,
         )
+        self.commands = Commands(partial(environ, keys=",".join(self.simulation.keys)), url)
         self.servers = defaultdict(lambda: accept)
         self.troubles = defaultdict(lambda: Trouble("it has no route for notices"))  # by endpoint
         self.bad_events = {}  # the status that each gets from a server that works, and its trouble
         self.simulation.root.prepare_threshold = 0
         self._start = self.simulation.now
+        self._rng = random.Random(0)
         self._mail_times = set()
         self._beat_at = -inf
 
@@ -83,30 +97,37 @@ class SmallWorld(BaseWorld):
     def _parse(self, text):
         return self._to_seconds(datetime.fromisoformat(text)) if text else inf
 
-    def add_endpoint(self, name, tenant, *, is_ordered=False):
+    def add_endpoint(self, name, tenant, *, is_ordered=False, **fields):
+        notices = [] if is_ordered else ["fencepost.endpoint.*"]
+        fields.setdefault("event_types", ["invoice.*", *notices])
         id_ = self.subscribe(
             name=name,
             url=f"https://{name}.example/",
             tenant=tenant,
             ordered=is_ordered,
             max_attempts=5 if is_ordered else None,
-            event_types=["invoice.*"] if is_ordered else ["invoice.*", "fencepost.endpoint.*"],
+            **fields,
         )
-        self.ledger.endpoints.append(Endpoint(id_, name, tenant, is_ordered))
+        self.ledger.endpoints.append(Endpoint(id_, name, tenant, is_ordered, fields["event_types"]))
         return self.ledger.endpoints[-1]
+
+    def note_secret(self, subscription):
+        super().note_secret(subscription)
+        self.ledger.secrets.append(subscription["secret"].removeprefix("whsec_"))
 
     def publish(self, tenant, type_="invoice.paid"):
         """Publish an event, and return its deliveries."""
         simulation = self.simulation
         simulation.wait(0.002)
         ((id_,),) = simulation.root.execute(
-            "SELECT webhook_publish(%s::text, '{}'::bytea, tenant => %s::text)", (type_, tenant)
+            "SELECT webhook_publish(%s::text, %s, tenant => %s::text)", (type_, _PAYLOAD, tenant)
         )
-        simulation.witness.payloads[id_] = b"{}"
+        simulation.witness.payloads[id_] = _PAYLOAD
         return [
             self._find_delivery(each, str(id_), type_)
             for each in self.ledger.endpoints
-            if each.tenant == tenant and each.removed_at == inf
+            if each.tenant in {tenant, "*"} and each.removed_at == inf and not each.is_off
+            if any(fnmatch(type_, pattern) for pattern in each.event_types)
         ]
 
     def _find_delivery(self, endpoint, event_id, type_):
@@ -165,6 +186,16 @@ class SmallWorld(BaseWorld):
                 while name in names and job.run() < 1:
                     pass
 
+    def crash(self):
+        """Kill a worker whose requests have reached their receivers."""
+        simulation = self.simulation
+        worker = simulation.start_requests()
+        for outgoing, _ in worker.transport.open.values():
+            self._reply(outgoing)
+        simulation.crash(worker)
+        simulation.wait(LEASE + 1)
+        simulation.beat()
+
     def expect_mail(self, *delays):
         """Have notices and mail looked for after these delays, each within a minute."""
         self._mail_times |= {(self.now + each) // MINUTE * MINUTE + MINUTE for each in delays}
@@ -183,6 +214,7 @@ class SmallWorld(BaseWorld):
         else:
             type_ = headers["Fencepost-Event-Type"]
             delivery = self._find_delivery(endpoint, headers["webhook-id"], type_)
+            delivery.body = outgoing.body
             assert not (delivery.is_notice and endpoint.is_ordered), f"{name} chose no notices"
             status, retry_after, trouble = self._answer(endpoint, delivery)
             self._see_request(Request(self.now, delivery, status, retry_after, trouble))
@@ -225,12 +257,14 @@ class SmallWorld(BaseWorld):
     def look(self):
         """Let the workers clean up, and note what the API shows."""
         self._work()
+        self.simulation.roll_up()
         self._run_jobs(_CLEANING_JOBS)
         self._send()
         self._tell()
         endpoints = {each.id: each for each in self.ledger.endpoints}
         health = {}
-        for found in self.api("/subscriptions")["data"]:
+        subscriptions = self.api("/subscriptions")["data"]
+        for found in subscriptions:
             endpoint = endpoints[found["id"]]
             health[endpoint] = found["health"]
             if found["state"] == "paused" and not overlaps(endpoint.pauses, self.now):
@@ -242,9 +276,61 @@ class SmallWorld(BaseWorld):
             if self.ledger.deaths(endpoint := endpoints[each["subscription_id"]])
         ]
         event_ids = {each["id"] for each in self.api_list("/events?type=invoice.*")}
-        self.ledger.looks.append(Look(self.now, health, incidents, event_ids))
+        dead = {each["subscription_id"] for each in self.api("/dlq")["data"]}
+        self.ledger.looks.append(Look(self.now, health, incidents, event_ids, subscriptions, dead))
+        self.simulation.wait(0.002)
 
     def _read_incident(self, endpoint, id_):
         found = self.api(f"/incidents/{id_}")
         span = Span(self._parse(found["began_at"]), self._parse(found["recovered_at"]))
         return Incident(endpoint, span, found["summary"], found["account"])
+
+    # Counts
+
+    def count(self):
+        """Note the counts of every day and month so far, for each endpoint and tenant and all."""
+        self.run_until(self.now + 5.1)  # until the statistics are due
+        self.simulation.roll_up()
+        endpoints = self.ledger.endpoints
+        scopes = [None, *sorted({each.tenant for each in endpoints} - {None, "*"}), *endpoints]
+        days = range(int(self.now // DAY) + 1)
+        for of in scopes:
+            self._count_each_day(of, days)
+        self._ask_for_stats(None, days)
+        for _ in range(2):
+            day = self._rng.choice(days)
+            self._ask_for_stats(
+                self._rng.choice(scopes), days[day : day + self._rng.choice([1, 7])]
+            )
+        for month, its_days in groupby(days, lambda day: f"{self._midnight(day):%Y-%m}"):
+            self._ask_for_report(month, list(its_days))
+        self.simulation.wait(0.002)
+
+    def _midnight(self, day):
+        return self._start + timedelta(days=day)
+
+    def _note_count(self, source, of, days, figures):
+        self.ledger.counts.append(Count(self.now, source, of, days, figures))
+
+    def _count_each_day(self, of, days):
+        """The API would need a call for each day, so this asks what the charts ask."""
+        windows = [TimeWindow(self._midnight(day), self._midnight(day + 1)) for day in days]
+        sub, tenant = (UUID(of.id), None) if isinstance(of, Endpoint) else (None, of)
+        series = read_outcome_series(self.simulation.people, windows, sub, tenant=tenant)
+        for day, outcomes in zip(days, series, strict=True):
+            figures = {name: getattr(outcomes, name) for name in _FIGURES}
+            self._note_count("the chart", of, [day], figures)
+
+    def _ask_for_stats(self, of, days):
+        query = {"sub": of.id} if isinstance(of, Endpoint) else {"tenant": of}
+        query["from"] = self._midnight(days[0]).isoformat()
+        query["to"] = self._midnight(days[-1] + 1).isoformat()
+        outcomes = self.calls.get("/stats", query_string=query)["outcomes"]
+        self._note_count("/stats", of, days, outcomes)
+
+    def _ask_for_report(self, month, days):
+        rows = self.api(f"/reports/tenants?month={month}")["data"]
+        present = {each.tenant for each in self.ledger.endpoints if each.erased_at == inf}
+        assert present - {None, "*"} <= {each["tenant"] for each in rows}
+        for row in rows:
+            self._note_count("the report", row["tenant"], days, row)

@@ -156,8 +156,11 @@ class BaseWorld:
     def subscribe(self, **fields):
         fields.setdefault("url", f"http://127.0.0.1/{fields['name']}")
         added = self.calls.subscribe(**fields)
-        self.simulation.witness.secrets[UUID(added["id"])].append(added["secret"])
+        self.note_secret(added)
         return added["id"]
+
+    def note_secret(self, subscription):
+        self.simulation.witness.secrets[UUID(subscription["id"])].append(subscription["secret"])
 
     def api(self, path):
         return self.calls.get(path)

@@ -7,14 +7,14 @@ from support.world import World
 
 
 @pytest.fixture
-def new_small_world(fresh_database, settings, endpoint_keyring, monkeypatch):
+def new_small_world(fresh_database, settings, endpoint_keyring, environ, monkeypatch):
     monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
 
     @contextmanager
     def make(**options):
         with (
             fresh_database() as url,
-            closing(SmallWorld(url, settings, endpoint_keyring, **options)) as world,
+            closing(SmallWorld(url, settings, endpoint_keyring, environ, **options)) as world,
         ):
             yield world
 

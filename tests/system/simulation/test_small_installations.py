@@ -8,6 +8,7 @@ import os
 import pytest
 
 from support import small_messages  # noqa: F401 - it adds its promises to the judge
+from support.small_counts import find_wrong_counts
 from support.small_histories import EPISODES, play
 from support.small_judge import find_breaches
 
@@ -23,3 +24,4 @@ def test_history_of_a_small_installation_keeps_every_promise(new_small_world, se
         story = ledger.tell(breaches[0].endpoint, breaches[0].at)
         first_of_each = {each.promise: f"Untrue: {each}" for each in reversed(breaches)}
         pytest.fail("\n".join([story, *first_of_each.values()]), pytrace=False)
+    assert list(find_wrong_counts(ledger)) == []
