@@ -599,7 +599,8 @@ def rotate_signing_secret(
         "overlap": overlap,
         "replaced": replaced,
     }
-    sub = replace(sub, version=fetch_value(conn, _SQL.rotate_signing_secret, params))
+    ((version,),) = conn.execute(_SQL.rotate_signing_secret, params)
+    sub = replace(sub, version=version)
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, signing.derive_verification_key(secret, scheme)
 
