@@ -124,9 +124,12 @@ def list_tenants(
     )
 
 
-def search_tenants(conn: Connection[Any], text: str, *, limit: int) -> Sequence[Tenant]:
-    """Return the tenants with ``text`` in their id or name, by name."""
-    return fetch_all(conn, Tenant, _SQL.search_tenants, {"text": text, "limit": limit})
+def search_tenants(
+    conn: Connection[Any], text: str, *, first: Sequence[str] = (), limit: int
+) -> Sequence[Tenant]:
+    """Return the tenants with ``text`` in their id or name: those in ``first``, then by name."""
+    params = {"text": text, "first": list(first), "limit": limit}
+    return fetch_all(conn, Tenant, _SQL.search_tenants, params)
 
 
 def read_health_and_erasure(

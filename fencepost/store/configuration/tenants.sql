@@ -42,7 +42,7 @@ SELECT {tenant_columns}
 SELECT {tenant_columns}
   FROM (SELECT * FROM webhook_tenants t
          WHERE t.removed_at IS NULL AND {has_text_in_id_or_name}
-         ORDER BY coalesce(t.name, t.id) COLLATE "C", t.id
+         ORDER BY array_position(%(first)s::text[], t.id::text COLLATE "C"), coalesce(t.name, t.id) COLLATE "C", t.id
          LIMIT %(limit)s) t
 
 -- name: read_tenant_health
