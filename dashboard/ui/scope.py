@@ -28,7 +28,7 @@ _DETAIL_PAGES: Final = frozenset(
 )
 """They show one thing, and pass the scope on."""
 _BLUEPRINTS: Final = frozenset(
-    {"overview", "incidents", "deliveries", "dlq", "events", "subscriptions", "workers"}
+    {"overview", "incidents", "deliveries", "dlq", "events", "subscriptions", "tenants", "workers"}
 )
 _CURSORS: Final = ("after", "before")
 
