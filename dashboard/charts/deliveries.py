@@ -4,13 +4,15 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC
 from functools import cached_property
-from typing import Final
+from typing import Any, Final
+
+from flask import url_for
 
 from fencepost.dashboard.charts.lines_and_bars import BarChart, lay_out_bar_chart
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.periods import describe_window
 from fencepost.dashboard.ui.presentation import format_time_to_minute
-from fencepost.dashboard.ui.tail import list_url
+from fencepost.dashboard.ui.window import NOTHING_PICKED
 from fencepost.dashboard.ui.zones import request_time_zone
 from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter
 from fencepost.health.diagnosis import is_wait_too_long
@@ -56,7 +58,8 @@ class DeliveryCharts:
         sentences = [period.note]
         if not period.is_known:
             return period.note or ""
-        if counted.since < period.asked.since or counted.until > period.asked.until:
+        ends_later = period.has_ended and counted.until > period.asked.until
+        if counted.since < period.asked.since or ends_later:
             named = describe_window(counted)
             sentences.append(f"Older counts are kept by the day in UTC, so the period is {named}.")
         if counted.since < listed_from:
@@ -78,7 +81,8 @@ class DeliveryCharts:
             since=window.since,
             until=window.until if has_ended else None,
         )
-        return list_url(scope)
+        params: dict[str, Any] = scope.to_params()
+        return url_for("deliveries.index", **params, picked=NOTHING_PICKED)
 
     def draw_large(self, tenant: str) -> tuple[BarChart, Mapping[str, Sequence[str]]]:
         """Return a tenant's chart, and the address behind each part of each bar."""
