@@ -117,9 +117,14 @@ def list_tenant_outcomes(
         order=sql.SQL(getattr(_SQL, f"{order}_order")),
         direction=sql.SQL("DESC" if is_descending else "ASC"),
     )
-    params = _slot_params(conn, [window]) | {"limit": limit, "offset": offset, "text": text}
+    is_page_by_name = limit is not None and order in {"tenant", "name"}  # needs only its own counts
+    params = _slot_params(conn, [] if is_page_by_name else [window])
+    params |= {"limit": limit, "offset": offset, "text": text}
     params["first"] = list(dict.fromkeys(first))
-    rows = conn.execute(query, params, prepare=False, binary=True)
+    rows = conn.execute(query, params, prepare=False, binary=True).fetchall()
+    if is_page_by_name:
+        series = read_series_by_tenant(conn, [window], [row[0] for row in rows])
+        return [TenantOutcomes(tenant, name, series[tenant][0]) for tenant, name, *_ in rows]
     return [TenantOutcomes(tenant, name, Outcomes(*counts)) for tenant, name, *counts in rows]
 
 
