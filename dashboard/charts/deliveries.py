@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC
 from functools import cached_property
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from flask import url_for
 
@@ -71,16 +72,17 @@ class DeliveryCharts:
             )
         return " ".join(filter(None, sentences))
 
-    def list_url(self, tenant: str, *outcomes: str, window: TimeWindow | None = None) -> str:
+    def list_url(self, tenant: str, *outcomes: str) -> str:
         """Return the address of a tenant's deliveries with these outcomes, or with any."""
-        window = window or self.period.counted
+        return _narrow_url(self._url_of_period, tenant, outcomes or DELIVERY_OUTCOMES)
+
+    @cached_property
+    def _url_of_period(self) -> str:
+        return self._url_of(self.period.counted)
+
+    def _url_of(self, window: TimeWindow) -> str:
         has_ended = window.until < self.period.asked.until or self.period.has_ended
-        scope = DeliveryFilter(
-            tenant=(tenant,),
-            outcome=outcomes or DELIVERY_OUTCOMES,
-            since=window.since,
-            until=window.until if has_ended else None,
-        )
+        scope = DeliveryFilter(since=window.since, until=window.until if has_ended else None)
         params: dict[str, Any] = scope.to_params()
         return url_for("deliveries.index", **params, picked=NOTHING_PICKED)
 
@@ -96,8 +98,9 @@ class DeliveryCharts:
             steps=self.steps,
             has_ended=self.period.has_ended,
         )
+        urls = [self._url_of(each) for each in self.steps.windows]
         links = {
-            key: [self.list_url(tenant, name, window=each) for each in self.steps.windows]
+            key: [_narrow_url(url, tenant, [name]) for url in urls]
             for key, name in _OUTCOME_BY_KEY.items()
         }
         return chart, links
@@ -108,6 +111,11 @@ class DeliveryCharts:
             return {}
         series = read_series_by_tenant(ctx.conn, self.steps.windows, tenants)
         return {tenant: _stack_bars(each) for tenant, each in series.items()}
+
+
+def _narrow_url(url: str, tenant: str, outcomes: Sequence[str]) -> str:
+    """Add to a list's address. A page has too many of these to build each with ``url_for``."""
+    return f"{url}&{urlencode({'tenant': tenant, 'outcome': outcomes}, doseq=True)}"
 
 
 def _stack_bars(series: Sequence[Outcomes]) -> Mapping[str, str]:
