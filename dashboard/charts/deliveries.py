@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC
 from functools import cached_property
+from itertools import batched
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -26,6 +27,7 @@ from fencepost.store.statistics.outcomes import read_series_by_tenant
 # The outcomes, by the chart keys whose colours they take.
 _OUTCOME_BY_KEY: Final = {"delivered": "arrived", "failed": "open", "dead": "failed"}
 _LABEL_BY_KEY: Final = _OUTCOME_BY_KEY | {"failed": "still open"}
+_MAX_SMALL_STEPS: Final = 32
 _SMALL_CHART_HEIGHT: Final = 20
 _LOWEST_PART: Final = 1.5  # so that one failure among thousands can be seen
 
@@ -44,6 +46,14 @@ class DeliveryCharts:
         length = max(choose_step_length(window.since, window.until, known.now), resolution)
         zone = UTC if resolution == DAY else request_time_zone()
         return divide_into_steps(window, length, known.now, zone)
+
+    @cached_property
+    def small_steps(self) -> Sequence[TimeWindow]:
+        """The steps of a small chart, which joins them where there are too many for it."""
+        windows = self.steps.windows
+        size = -(-len(windows) // _MAX_SMALL_STEPS)
+        groups = batched(windows, size, strict=False)
+        return [TimeWindow(each[0].since, each[-1].until) for each in groups]
 
     @property
     def is_behind(self) -> bool:
@@ -109,7 +119,7 @@ class DeliveryCharts:
         """Return an SVG path for each tenant and outcome. Each tenant has its own scale."""
         if not tenants:
             return {}
-        series = read_series_by_tenant(ctx.conn, self.steps.windows, tenants)
+        series = read_series_by_tenant(ctx.conn, self.small_steps, tenants)
         return {tenant: _stack_bars(each) for tenant, each in series.items()}
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection, sql
+from psycopg.types.json import Jsonb
 
 from fencepost.stats.figures import (
     DAY,
@@ -120,7 +121,7 @@ def list_tenant_outcomes(
     is_page_by_name = limit is not None and order in {"tenant", "name"}  # needs only its own counts
     params = _slot_params(conn, [] if is_page_by_name else [window])
     params |= {"limit": limit, "offset": offset, "text": text}
-    params["first"] = list(dict.fromkeys(first))
+    params["places"] = Jsonb({tenant: place for place, tenant in enumerate(first)})
     rows = conn.execute(query, params, prepare=False, binary=True).fetchall()
     if is_page_by_name:
         series = read_series_by_tenant(conn, [window], [row[0] for row in rows])

@@ -57,13 +57,12 @@ WITH RECURSIVE published(id) AS (
            LEFT JOIN (SELECT o.tenant, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)} GROUP BY o.tenant) c
                   ON c.tenant = t.id
           WHERE t.removed_at IS NULL AND (%(text)s::text IS NULL OR {has_text_in_id_or_name})) t
-   LEFT JOIN unnest(%(first)s::text[]) WITH ORDINALITY AS f(id, place) ON f.id = t.id
-  ORDER BY f.place, {order} {direction} NULLS LAST, t.failed DESC, t.id
+  ORDER BY (%(places)s::jsonb -> t.id)::integer, {order} {direction} NULLS LAST, t.failed DESC, t.id
   LIMIT %(limit)s::bigint + %(offset)s)
 UNION ALL
 (SELECT t.id, t.name, 0, 0, 0
-   FROM (SELECT p.id, NULL::text AS name FROM published p WHERE p.id IS NOT NULL) t
-  WHERE (%(text)s::text IS NULL OR {has_text_in_id_or_name}) AND NOT EXISTS (SELECT FROM webhook_tenants n WHERE n.id = t.id)
+   FROM (SELECT p.id, NULL::text AS name FROM (SELECT id FROM published EXCEPT SELECT id FROM webhook_tenants) p) t
+  WHERE t.id IS NOT NULL AND (%(text)s::text IS NULL OR {has_text_in_id_or_name})
   ORDER BY t.id)
 LIMIT %(limit)s OFFSET %(offset)s
 
