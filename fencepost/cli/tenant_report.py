@@ -9,7 +9,7 @@ from fencepost.cli.terminal import json_option, print_json, print_table, print_t
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import tenant_report_json
 from fencepost.spreadsheets import BYTE_ORDER_MARK, format_csv_lines
-from fencepost.stats.reports import FIGURE_NAMES, TenantReport
+from fencepost.stats.reports import COLUMNS, TenantReport
 
 
 @click.command(
@@ -46,9 +46,8 @@ def report_command(month: str | None, *, as_csv: bool, as_json: bool) -> None:
 def _print_report(report: TenantReport) -> None:
     so_far = "" if report.has_ended else ", so far"
     print_to_stderr(f"Deliveries created in {report.asked.since:%B %Y} (UTC){so_far}:")
-    rows = []
-    for row in report.rows:
-        *counts, rate = report.figures_of(row)
-        percent = None if rate is None else f"{row.outcomes.success_percent}%"
-        rows.append((row.tenant, row.name, *counts, percent))
-    print_table(("tenant", "name", *(name.replace("_", " ") for name in FIGURE_NAMES)), rows)
+    rows = report.list_figures()
+    for figures, row in zip(rows, report.rows, strict=True):
+        if figures["success_rate"] is not None:
+            figures["success_rate"] = f"{row.outcomes.success_percent}%"
+    print_table([name.replace("_", " ") for name in COLUMNS], [[*row.values()] for row in rows])

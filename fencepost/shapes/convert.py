@@ -32,7 +32,7 @@ from fencepost.relay.rows import RefusedRowSummary
 from fencepost.relay.sources import Source
 from fencepost.stats.figures import DeliveryMetrics, Percentiles, TimeSeries, TimeWindow
 from fencepost.stats.outcomes import PeriodReport
-from fencepost.stats.reports import FIGURE_NAMES, TenantReport
+from fencepost.stats.reports import TenantReport
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 
 
@@ -406,14 +406,12 @@ def worker_json(worker: models.Worker) -> shapes.Worker:
 
 def tenant_report_json(report: TenantReport) -> shapes.TenantReport:
     """Convert the report on a month."""
-    names = ("tenant", "name", *FIGURE_NAMES)
-    rows = ((row.tenant, row.name, *report.figures_of(row)) for row in report.rows)
     return {
         "month": f"{report.asked.since:%Y-%m}",
         "is_whole": report.is_whole,
         "known_since": None if report.is_whole else format_rfc3339(report.known.counts),
         "as_of": format_rfc3339(report.as_of),
-        "data": [cast("shapes.TenantFigures", dict(zip(names, row, strict=True))) for row in rows],
+        "data": cast("list[shapes.TenantFigures]", report.list_figures()),
     }
 
 

@@ -4,14 +4,14 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 from fencepost.errors import InvalidInputError
 from fencepost.stats.figures import MINUTE, TimeWindow, round_down_to_period
 from fencepost.stats.outcomes import KnownSince, TenantOutcomes, start_of_month
 
 _MONTH_PATTERN: Final = r"(20[0-9]{2})-(0[1-9]|1[0-2])"
-FIGURE_NAMES: Final = ("deliveries", "arrived", "failed", "open", "success_rate")
+COLUMNS: Final = ("tenant", "name", "deliveries", "arrived", "failed", "open", "success_rate")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,21 +62,32 @@ class TenantReport(CountedPeriod):
 
     rows: Sequence[TenantOutcomes]
 
-    def figures_of(self, row: TenantOutcomes) -> tuple[float | None, ...]:
-        """Return the figures that ``FIGURE_NAMES`` names. What is not known is None, never 0."""
+    def list_figures(self) -> list[dict[str, Any]]:
+        """Return each row by ``COLUMNS``. A figure that is not known is None, and never 0."""
         if not self.is_known:
-            return (None,) * len(FIGURE_NAMES)
-        each = row.outcomes
-        return each.deliveries, each.arrived, each.failed, each.open, each.success_rate
+            unknown = dict.fromkeys(COLUMNS)
+            return [unknown | {"tenant": row.tenant, "name": row.name} for row in self.rows]
+        return [
+            {
+                "tenant": row.tenant,
+                "name": row.name,
+                "deliveries": row.outcomes.deliveries,
+                "arrived": row.outcomes.arrived,
+                "failed": row.outcomes.failed,
+                "open": row.outcomes.open,
+                "success_rate": row.outcomes.success_rate,
+            }
+            for row in self.rows
+        ]
 
     def as_spreadsheet(self) -> Iterator[Sequence[object]]:
         """Yield the headings and the rows. Each row names its period, since rows get copied."""
         window = self.window
         bounds = (f"{at.astimezone(UTC):%Y-%m-%d %H:%M}" for at in (window.since, window.until))
         about = (*bounds, self.note)
-        yield ("tenant", "name", *FIGURE_NAMES, "from_utc", "to_utc", "note")
-        for row in self.rows:
-            yield (row.tenant, row.name, *self.figures_of(row), *about)
+        yield (*COLUMNS, "from_utc", "to_utc", "note")
+        for row in self.list_figures():
+            yield (*row.values(), *about)
 
 
 def month_of(at: datetime, months_later: int = 0) -> TimeWindow:
