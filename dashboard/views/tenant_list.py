@@ -59,7 +59,7 @@ def index() -> Response:
     records = tenants.get_tenants(ctx.conn, ids)
     charts = DeliveryCharts(report)
 
-    def link(endpoint: str = "tenants.index", /, **overrides: object) -> str:
+    def link(endpoint: str = "tenants.index", /, **overrides: Any) -> str:  # noqa: ANN401
         params: dict[str, Any] = {"find": search_text, "sort": request.args.get("sort") or None}
         return url_for(endpoint, **params | period.period_params() | overrides)
 

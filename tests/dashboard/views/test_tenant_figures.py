@@ -89,7 +89,7 @@ def test_a_month_is_one_click_away_and_what_is_not_known_is_not_zero(viewer, rec
 
 
 def test_a_tenants_page_names_the_cause_of_what_is_still_retried(viewer, records):
-    for tenant, status in (("acme", 503), ("globex", 422)):
+    for tenant, status in (("acme", 503), ("globex", 429)):
         records.send(records.deliveries(records.subscription(tenant=tenant).id)[0], status)
     page = viewer.get("/tenants/acme").text
     assert re.findall(r'data-testid="cause-\w+-(\d+)"', page) == ["503"]
