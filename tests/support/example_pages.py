@@ -31,6 +31,7 @@ NO_PAGES: Final = frozenset(
         "health.statusz",
         "health.metrics", "live.stream", "overview.home", "deliveries.as_json",
         "deliveries.as_csv", "dlq.export", "openapi.read_document", "deliveries.download_payload",
+        "tenants.export",
         "session.start_sso", "session.finish_sso", "deliveries.export", "assets.embed_script",
         "incidents.latest", "search.index",
     }
