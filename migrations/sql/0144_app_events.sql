@@ -157,8 +157,8 @@ DECLARE
     event_type CONSTANT text := 'fencepost.app.delivery.dead_lettered';
     endpoint webhook_subscriptions;
 BEGIN
-    -- Own events without a tenant are alerts and these events. Telling of their deaths could go on for ever.
-    IF NOT webhook_has_app_subscriber(event_type) OR NEW.event_type LIKE 'fencepost.%' AND NEW.tenant IS NULL THEN
+    -- Telling of these events' own deaths could go on for ever.
+    IF NEW.event_type LIKE 'fencepost.app.%' OR NOT webhook_has_app_subscriber(event_type) THEN
         RETURN NULL;
     END IF;
     -- A test or a filtered delivery is discarded as it dies, and this transaction may have gone on to discard any other.

@@ -314,13 +314,15 @@ def test_a_failing_subscriber_alerts_and_is_replayed_and_causes_no_loop(site):
     site.run_upkeep(30)
 
     assert app in [alert.get("subscription_id") for alert in site.heard("pager")]
-    assert {each["type"] for each in site.heard()} == {"fencepost.app.endpoint.added"}
-    assert site.api(f"/stats?sub={app}")["dead_lettered"] == 6
+    events = site.heard()
+    dead = [each["delivery"]["event_type"] for each in events if each["type"] == DEAD]
+    assert dead == ["fencepost.subscription.failing"]
+    assert site.api(f"/stats?sub={app}")["dead_lettered"] == len(events) == 7
 
     site.statuses.clear()
     for delivery in site.api_list(f"/deliveries?sub={app}&state=DLQ"):
         site.calls.call("POST", f"/deliveries/{delivery['id']}/replay", json={})
-    assert len(site.heard()) == 6
+    assert len(site.heard()) == 7
 
 
 def test_rotating_the_keys_is_no_change(site, environ):
