@@ -16,7 +16,6 @@ from uuid import UUID
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.statistics.outcomes import read_outcome_series
-from support.commands import Commands
 from support.ledger import RETENTION
 from support.simulation import LEASE
 from support.small_ledger import (
@@ -68,7 +67,7 @@ def accept(_delivery):
 class SmallWorld(BaseWorld):
     """``servers`` has a function for each endpoint, which returns a status and a Retry-After."""
 
-    def __init__(self, url, settings, endpoint_keyring, environ, *, dead_letter_days, **options):
+    def __init__(self, url, settings, endpoint_keyring, *, dead_letter_days, **options):
         if dead_letter_days:
             settings = partial(settings, dead_letter_retention_days=dead_letter_days)
         super().__init__(url, settings, endpoint_keyring, **options)
@@ -77,7 +76,6 @@ class SmallWorld(BaseWorld):
             (dead_letter_days or inf) * DAY,
             self.simulation.now,
         )
-        self.commands = Commands(partial(environ, keys=",".join(self.simulation.keys)), url)
         self.servers = defaultdict(lambda: accept)
         self.troubles = defaultdict(lambda: Trouble("it has no route for notices"))  # by endpoint
         self.bad_events = {}  # the status that each gets from a server that works, and its trouble

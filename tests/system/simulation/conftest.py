@@ -1,7 +1,9 @@
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 
+from support.commands import Commands
 from support.small_world import SmallWorld
 from support.world import World
 
@@ -14,8 +16,9 @@ def new_small_world(fresh_database, settings, endpoint_keyring, environ, monkeyp
     def make(**options):
         with (
             fresh_database() as url,
-            closing(SmallWorld(url, settings, endpoint_keyring, environ, **options)) as world,
+            closing(SmallWorld(url, settings, endpoint_keyring, **options)) as world,
         ):
+            world.commands = Commands(partial(environ, keys=",".join(world.simulation.keys)), url)
             yield world
 
     return make
