@@ -19,6 +19,7 @@ BY_PREFIX = {
     "demo.sql": ("copy_",),
     "lists.sql": ("is_counted_as_", "duration_"),
     "old_records.sql": ("delete_old_",),
+    "outcomes.sql": ("order_by_",),
     "verify.sql": ("delivery_", "event_", "whole_"),
 }
 LOADED = re.compile(r'^(\w+)(?:: Final)? = (?:queries\.)?load\w*\(\s*"([\w/.]+)"', re.MULTILINE)

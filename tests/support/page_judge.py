@@ -56,6 +56,7 @@ class Opened(NamedTuple):
     words: Counter
     is_whole: bool
     figure: int | None = None  # the 152 of "152 retries in 38 deliveries"
+    has_expired: bool = False  # it says that the daily counts have more
 
 
 def open_list(page, url):
@@ -72,6 +73,7 @@ def open_list(page, url):
         called,
         "stopped early" not in summary,
         figure and to_number(figure[1]),
+        "outcome=" in url and "is no longer kept" in text,
     )
 
 
@@ -108,8 +110,10 @@ def judge_counts(page, path):
         elif count and _COUNTS_SOMETHING_ELSE.search(f"{label} {text}".lower()):
             if bool(opened.count) != bool(to_number(count[1])):
                 yield f"{where} opens {opened.count} rows"
-        elif count and opened.count != to_number(count[1]) and opened.is_whole:
-            yield f"{where} opens {opened.count} rows"
+        elif count and opened.is_whole:
+            lacking = to_number(count[1]) - opened.count
+            if lacking < 0 or (lacking and not opened.has_expired):
+                yield f"{where} opens {opened.count} rows"
         is_of_now = "counted" not in parse_qs(urlsplit(url).query)
         if word and is_of_now and set(opened.words) - {word}:
             yield f"{where} opens rows that are called {' and '.join(opened.words)}"

@@ -34,7 +34,7 @@ e.id <= %(max_id)s
   WHERE d.event_id = e.id AND (%(tenant)s::text IS NULL OR d.tenant = %(tenant)s) LIMIT 1) IS NULL
 
 -- name: is_not_own
-NOT {is_reserved_type(e.event_type)}
+NOT {is_own_type(e.event_type)}
 
 -- name: was_missed
 ({has_passed_by}

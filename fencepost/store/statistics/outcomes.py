@@ -115,7 +115,7 @@ def list_tenant_outcomes(
     The tenants in ``first`` lead in that order. Those that have only events end the list.
     """
     query = sql.SQL(_SQL.list_tenant_outcomes).format(
-        order=sql.SQL(getattr(_SQL, f"{order}_order")),
+        order=sql.SQL(getattr(_SQL, f"order_by_{order}")),
         direction=sql.SQL("DESC" if is_descending else "ASC"),
     )
     is_page_by_name = limit is not None and order in {"tenant", "name"}  # needs only its own counts

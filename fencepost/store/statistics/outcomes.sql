@@ -66,19 +66,19 @@ UNION ALL
   ORDER BY t.id)
 LIMIT %(limit)s OFFSET %(offset)s
 
--- name: tenant_order
+-- name: order_by_tenant
 t.id
 
--- name: name_order
+-- name: order_by_name
 lower(coalesce(t.name, t.id) COLLATE "default") COLLATE "C"
 
--- name: deliveries_order
+-- name: order_by_deliveries
 t.arrived + t.failed + t.open
 
--- name: success_rate_order
+-- name: order_by_success_rate
 t.arrived::float8 / nullif(t.arrived + t.failed, 0)
 
--- name: failed_order
+-- name: order_by_failed
 t.failed
 
 -- name: read_most_failed

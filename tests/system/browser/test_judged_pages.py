@@ -72,7 +72,7 @@ def count(installation, condition="true"):
 def test_a_count_equals_its_rows_and_one_word_means_one_thing(installation, page, as_customer):
     paths = [*SCOPED, "/overview?from=-7d", "/dlq?group=type", "/dlq?from=-1h", "/subscriptions"]
     paths.append("/overview?from=-1d&vs=previous")
-    paths.append("/tenants?from=-1d&sort=success_rate")
+    paths.append("/tenants?from=-7d&sort=success_rate")
     found = []
     for tenant in installation.troubled:
         paths += [f"/tenants/{tenant}", f"/overview?tenant={tenant}&from=-7d"]
