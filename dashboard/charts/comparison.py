@@ -3,22 +3,20 @@
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Final
 
 from flask import g
 
 from fencepost.dashboard.ui.periods import (
     COMPARISON_PERIOD_LABELS,
+    TIME_OFFSET_BY_COMPARISON,
     StatisticsPageParams,
     describe_window,
     is_widened_to_hours,
     start_of_kept_figures,
 )
 from fencepost.dashboard.ui.zones import request_time_zone
-from fencepost.stats.figures import DAY, WEEK, TimeWindow, round_down_to_period
+from fencepost.stats.figures import TimeWindow, round_down_to_period
 from fencepost.stats.periods import Steps, resolution_at, resolve_period
-
-_TIME_OFFSET_BY_COMPARISON: Final = {"day": DAY, "week": WEEK}
 
 
 @dataclass(frozen=True)
@@ -83,6 +81,6 @@ class ComparisonPeriod:
 
     def _move_back(self, at: datetime) -> datetime:
         """Yesterday and last week have the same time on the reader's clock."""
-        if offset := _TIME_OFFSET_BY_COMPARISON.get(self.period.vs):
+        if offset := TIME_OFFSET_BY_COMPARISON.get(self.period.vs):
             return (at.astimezone(request_time_zone()) - offset).astimezone(UTC)
         return at - self.period.window.length

@@ -207,19 +207,14 @@ class PeriodCharts:
         )
 
     def _build_earlier_throughput(self) -> ComparisonSeries | None:
-        """Where only hours are kept, each step is compared with its share of the hour."""
-        comparison = self.comparison
+        """An hour's count does not tell what each of its minutes had, so it is not drawn."""
         series = self._build_comparison_series(
-            "delivered", lambda each: each.delivered, presentation.format_throughput
+            "delivered", lambda each: each.delivered, format_count
         )
-        if series is None or not comparison.is_coarser:
-            return series
-        hours = comparison.steps.windows
-        values = []
-        for step, value in zip(self._steps.windows, series.values, strict=True):
-            hour = hours[comparison.earlier_step_index_for(step.since)]
-            values.append(value and value * min(1, step.length / hour.length))
-        return replace(series, values=values)
+        if series and series.non_null_values and self.comparison.is_coarser:
+            name = f"delivered, {self.comparison.name} (not known in such detail)"
+            return replace(series, name=name, values=[None] * len(series.values))
+        return series
 
     @property
     def fenced_write_x_positions(self) -> Sequence[float]:

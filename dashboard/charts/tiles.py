@@ -37,7 +37,9 @@ class Tiles:
         """Successful deliveries per minute of the time that is known."""
         if not (self.figures and self.period.kept):
             return 0
-        return self._per_minute(self.figures.delivered, self.period.kept.window)
+        window = self.period.kept.window
+        since = max(window.since, self.since or window.since)
+        return self.figures.delivered / max(1.0, (window.until - since) / MINUTE)
 
     @property
     def comparison_period(self) -> ComparisonPeriod:
@@ -75,11 +77,11 @@ class Tiles:
 
     @property
     def throughput_change_percent(self) -> float | None:
-        """The change in successful deliveries per minute, in percent."""
-        window, before, _ = self.before
-        if not (before and before.delivered):
+        """The change in the number delivered, in percent, if the periods are about as long."""
+        now, before = self.figures, self.before.metrics
+        if not (now and before and before.delivered and self.comparison.has_comparable_counts):
             return None
-        return 100 * (self.delivered_per_minute / self._per_minute(before.delivered, window) - 1)
+        return 100 * (now.delivered / before.delivered - 1)
 
     @property
     def first_try_success_change(self) -> float | None:
@@ -94,10 +96,6 @@ class Tiles:
         rate = presentation.format_rate(self.delivered_per_minute)
         before = (self.before.metrics, self.before.outcomes, list(self.worse))
         return self.standing, self.success, self.figures, rate, before, self.explanation
-
-    def _per_minute(self, count: int, window: TimeWindow) -> float:
-        since = max(window.since, self.since or window.since)
-        return count / max(1.0, (window.until - since) / MINUTE)
 
 
 def read_tiles(

@@ -93,7 +93,7 @@ def _read_rises(change: Change, comparison: Comparison, tenant: str | None) -> C
         return {id_: _count_harm(figure, each) for id_, each in found.items()}
 
     earlier = count_harm(before)
-    return Counter({id_: n - comparison.scale(earlier[id_]) for id_, n in count_harm(now).items()})
+    return Counter({id_: n - earlier[id_] for id_, n in count_harm(now).items()})
 
 
 def _read_rises_in_failures(comparison: Comparison, tenant: str | None) -> Counter[UUID]:

@@ -23,7 +23,9 @@ from fencepost.stats.figures import (
     DAY,
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
+    HOUR,
     MINUTE,
+    WEEK,
     TimeWindow,
     round_down_to_period,
 )
@@ -42,6 +44,7 @@ COMPARISON_PERIOD_LABELS: Final = {
     "day": "yesterday",
     "week": "last week",
 }
+TIME_OFFSET_BY_COMPARISON: Final = {"day": DAY, "week": WEEK}
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,7 +320,8 @@ def read_period(
     """Parse the query string, with ``sub`` and ``tenant`` taking precedence.
 
     Raises InvalidInputError. ``allow_every`` accepts the tenant ``*`` of subscriptions.
-    ``automatic`` is the period if none is given, in place of one that suits the traffic.
+    ``automatic`` is the period if none is given, in place of one that suits the comparison
+    or else the traffic.
     """
     tenant = tenant or request.args.get("tenant") or None
     if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
@@ -333,18 +337,20 @@ def read_period(
             *(kind for kind in DURATION_KINDS_IN_SEGMENT if kind != END_TO_END_DURATION_NAME),
         ),
     )
+    vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
     now = cast("datetime", g.now)
     is_automatic = requested_since is None and until is None
     since = requested_since or DEFAULT_PERIOD
     if is_automatic:
-        since = automatic or _choose_period(sub, tenant)
+        since = automatic or TIME_OFFSET_BY_COMPARISON.get(vs) or _choose_period(sub, tenant)
     start = read.to_absolute_time(since, now)
     check_start_before_end(start, read.to_absolute_time(until or now, now))
     if start >= now:
         raise InvalidInputError("from", f"From ({format_time_to_minute(start)}) is in the future.")
     window = resolve_period(since, until, now)
     step = choose_step_length(since, until, now)
-    vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
+    if vs and step == HOUR / 2:  # the period before one so long is kept only by the hour
+        step = HOUR
     return StatisticsPageParams(since, until, window, step, sub, seg, tenant, vs, is_automatic)
 
 

@@ -15,6 +15,7 @@ _MIN_FALL_OF_RATE: Final = 0.001  # a page shows no less
 _MIN_SLOWDOWN_MS: Final = 100
 _MIN_DELIVERIES_MISSED: Final = 10
 _SAME_LENGTH_TOLERANCE: Final = 0.1
+_KINDS_OF_COUNTS: Final = frozenset({"dead", "backlog", "delivered"})
 
 type ChangeKind = Literal["success", "dead", "backlog", "total", "first-try", "delivered"]
 
@@ -47,11 +48,11 @@ class Comparison:
     now: PeriodFigures
     before: PeriodFigures
 
-    def scale(self, earlier_count: int) -> int:
-        """Return an earlier count for a time as long as the period, where only hours are kept."""
-        ratio = self.now.window.length / max(MINUTE, self.before.window.length)
-        is_as_long = abs(ratio - 1) <= _SAME_LENGTH_TOLERANCE
-        return earlier_count if is_as_long else round(earlier_count * ratio)
+    @property
+    def has_comparable_counts(self) -> bool:
+        """Whether both are about as long. Traffic is uneven, so no count is scaled to fit."""
+        length = self.now.window.length
+        return abs(self.before.window.length - length) <= length * _SAME_LENGTH_TOLERANCE
 
     def find_worse(self) -> Iterator[Change]:
         """Yield what got worse, the gravest first."""
@@ -60,17 +61,18 @@ class Comparison:
             ended = self.now.ended
             yield from _fall_of_rate("success", before.success_rate, now.success_rate, ended)
         if self.now.metrics and self.before.metrics:
-            yield from self._find_worse_metrics(self.now.metrics, self.before.metrics)
+            for each in self._find_worse_metrics(self.now.metrics, self.before.metrics):
+                if self.has_comparable_counts or each.kind not in _KINDS_OF_COUNTS:
+                    yield each
 
     def _find_worse_metrics(
         self, now: DeliveryMetrics, before: DeliveryMetrics
     ) -> Iterator[Change]:
-        dead = self.scale(before.dead)
-        if _has_risen(dead, now.dead, now.delivered + now.dead):
-            yield Change("dead", dead, now.dead)
+        if _has_risen(before.dead, now.dead, now.delivered + now.dead):
+            yield Change("dead", before.dead, now.dead)
         # What is under way when a period ends is no backlog, so allow a minute's deliveries.
         under_way = max(_MIN_RISE, now.received * MINUTE / max(MINUTE, self.now.window.length))
-        growth = self.scale(before.backlog_growth)
+        growth = before.backlog_growth
         if now.backlog_growth >= max(0, growth) * _MIN_RISE_FACTOR + under_way:
             yield Change("backlog", growth, now.backlog_growth)
         took, then = (
@@ -80,7 +82,7 @@ class Comparison:
             yield Change("total", then.p95_ms, took.p95_ms)
         firsts = now.ended - now.retries
         yield from _fall_of_rate("first-try", before.first_try_rate, now.first_try_rate, firsts)
-        delivered = self.scale(before.delivered)
+        delivered = before.delivered
         if now.delivered <= min(delivered / 2, delivered - _MIN_DELIVERIES_MISSED):
             yield Change("delivered", delivered, now.delivered)
 

@@ -151,11 +151,12 @@ def test_charts_and_comparisons_follow_the_readers_calendar(traffic, viewer):
         assert sum(expected) == len(traffic.delivered)
 
     since = at("11-04 11:00")
-    rate = count(traffic.delivered, since, NOW) / (NOW - since).total_seconds()
-    for vs, start, length in (("day", since - DAY, 51 * MINUTE), ("week", since - WEEK, HOUR)):
+    delivered = count(traffic.delivered, since, NOW)
+    for vs in ("day", "week"):
         page = viewer.get(f"/overview?from=2025-11-04T11:00Z&to=2025-11-04T23:59Z&vs={vs}").text
-        before = count(traffic.delivered, start, start + length) / length.total_seconds()
-        assert f"(now {presentation.format_percent_change(100 * (rate / before - 1))})" in page
+        before = count(traffic.delivered, since - DAY, since - DAY + 51 * MINUTE)
+        change = presentation.format_percent_change(100 * (delivered / before - 1))
+        assert (f"(now {change})" if vs == "day" else "Last week: not comparable") in page
         assert ("2025-10-28 12:00" in text_of(page, "period-note")) == (vs == "week")
     # A week before 04:00 in Los Angeles is 169 hours earlier.
     url = "/overview?from=2025-11-03T12:00Z&to=2025-11-03T12:30Z&vs=week"

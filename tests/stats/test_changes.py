@@ -52,6 +52,8 @@ def period(arrived, dead=0, *, waiting=0, ms=100, retried=0, length=HOUR):
         (period(500, retried=5), period(500, retried=50), ["first-try"]),
         (period(500), period(400), []),
         (period(400, 40), period(100, 10, length=15 * MINUTE), []),
+        (period(80, 20), period(80, 20, length=15 * MINUTE), []),
+        (period(80), period(80, 20, length=15 * MINUTE), ["success"]),
         (period(500)._replace(metrics=None), period(500, 29), ["success"]),
         (period(500)._replace(outcomes=None), period(500, 29), ["dead"]),
     ],

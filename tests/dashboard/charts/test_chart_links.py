@@ -109,7 +109,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
 
-def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, records, sub, now):
+def test_an_hour_of_last_week_is_not_scaled_to_a_shorter_period(viewer, records, sub, now):
     records.deliveries(sub)
     assert "last week (no data)" in viewer.get("/overview?vs=week").text
     cells = {DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(10): 600}
@@ -119,9 +119,11 @@ def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, rec
         records.conn, before=now - 2 * DAY - 30 * MINUTE, keep=timedelta(days=30)
     )
     page = viewer.get("/overview?from=-15m&vs=week").text
-    assert "delivered, last week (hourly)" in page
-    assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"10"}
-    assert "(now +0 %)" in page
+    assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"\N{EN DASH}"}
+    assert re.findall(r'"then-(\w+)">[^:]*: not comparable', page) == [
+        "delivered", "backlog", "dead"
+    ]  # fmt: skip
+    assert "Counts are not compared" in page
     assert compared(page) == ["10 ms", "10 ms", "10 ms", "10 ms", "600"]
 
 

@@ -118,6 +118,14 @@ def test_without_a_worker_the_rate_and_the_comparison_are_not_known(viewer, reco
     assert "is not known" in text(page, "comparison")
 
 
+@pytest.mark.parametrize(("vs", "label"), [("day", "last 24 hours"), ("week", "last 7 days")])
+def test_an_automatic_period_suits_the_comparison(viewer, records, sub, vs, label):
+    arrive(records, sub)
+    page = viewer.get(f"/overview?vs={vs}").text
+    assert text(page, "automatic") == label
+    assert "Attempts per 30 minutes" not in page
+
+
 @pytest.mark.slow
 def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, app, records, sub):
     stop_time(records.conn, NOW - 100 * DAY)
@@ -131,7 +139,7 @@ def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, app, recor
             records.dead(whose, count)
         add_outcomes(records.conn, [(sub, NOW - ago, Outcomes(arrived=499))])
     catch_up(records)
-    page = viewer.get("/overview?from=-7d&vs=week").text
+    page = viewer.get("/overview?vs=week").text
     assert text(page, "comparison").startswith(
         "Worse than last week: the success rate fell from 98.4 % to 94.5 %, led by Acme <Tools>"
         " and <own>; dead letters rose from 8 to 29, led by Acme <Tools> and <own>"
