@@ -16,8 +16,12 @@ true
 
 -- name: is_own_type(type)
 -- Whether an event type, or a pattern, is one of Fencepost's own: an alert, a notice or a test.
--- Events for the application are not, so health and statistics treat them as any other.
+-- Events for the application are not, so health treats them as any other.
 ({type} LIKE 'fencepost.%%' AND {type} NOT LIKE 'fencepost.app.%%')
+
+-- name: is_outside_statistics(type)
+-- Our own events, and those that tell of a dead letter, with which each failure would add a success.
+({type} LIKE 'fencepost.%%' AND {type} NOT LIKE 'fencepost.app.endpoint.%%')
 
 -- name: is_type_on_hold(type)
 fencepost_is_held({type}, (SELECT webhook_held_types()))

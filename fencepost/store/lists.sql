@@ -34,13 +34,12 @@ AND ({is_deferred}) IS NOT TRUE
 
 -- name: outcome_condition
 -- The first three cases only save reading the trail. coalesce keeps the planner from expecting hardly any match.
--- As in the counts, tests and the deliveries of removed tenants have no outcome.
+-- As in the counts, the deliveries of removed tenants have no outcome.
 coalesce(CASE WHEN d.current_state = 'DELIVERED' THEN 'arrived'
               WHEN d.dead_at IS NOT NULL AND d.attempt_count > 0 AND d.budget_start = 0 THEN 'failed'
               WHEN d.dead_at IS NULL AND d.seq <= 5 THEN 'open'
-              ELSE webhook_outcome(ARRAY(SELECT a.state FROM webhook_delivery_attempts a
-                                          WHERE a.delivery_id = d.id ORDER BY a.seq)) END = ANY (%(f_outcome)s), false)
-AND NOT fencepost_is_test(d.event_type)
+              ELSE webhook_outcome(d.id, d.seq) END = ANY (%(f_outcome)s), false)
+AND fencepost_has_outcome(d.event_type)
 AND d.subscription_id NOT IN (SELECT s.id FROM webhook_subscriptions s WHERE s.endpoint_origin = '(erased)')
 
 -- name: is_unfinished
@@ -144,7 +143,7 @@ d.replay_id = %(f_replay)s
 -- name: is_counted_in_statistic
 -- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
 -- statistics/rollups.sql, that row's own time decides which period it belongs to.
-d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND NOT {is_own_type(d.event_type)}
+d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND NOT {is_outside_statistics(d.event_type)}
 AND (SELECT true FROM {counted_trail_rows} LIMIT 1) IS TRUE
 
 -- name: times_counted_in_statistic
@@ -158,7 +157,7 @@ CASE WHEN {is_not_first_attempt_success} THEN (SELECT count(*) FROM {counted_tra
 
 -- name: was_in_backlog
 -- Matches the deliveries that were unfinished at a time.
-(d.next_attempt_at IS NOT NULL OR d.updated_at >= %(f_until)s) AND NOT {is_own_type(d.event_type)}
+(d.next_attempt_at IS NOT NULL OR d.updated_at >= %(f_until)s) AND NOT {is_outside_statistics(d.event_type)}
 AND (SELECT a.state NOT IN ('DELIVERED', 'DLQ') FROM {trail_rows}
       WHERE a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
       ORDER BY a.seq DESC LIMIT 1)

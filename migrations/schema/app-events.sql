@@ -74,7 +74,7 @@ BEGIN
     event_type := 'fencepost.app.endpoint.' || CASE WHEN endpoint.removed_at IS NOT NULL THEN 'removed'
                                                     WHEN TG_OP = 'INSERT' THEN 'added' ELSE 'changed' END;
     IF FOUND AND webhook_has_app_subscriber(event_type) THEN
-        PERFORM webhook_publish_app_event(
+        PERFORM webhook_write_app_event(
             event_type, coalesce(nullif(current_setting('fencepost.actor', true), ''), 'sql ' || session_user), endpoint, '{}');
     END IF;
     RETURN NULL;
@@ -93,8 +93,8 @@ DECLARE
     event_type CONSTANT text := 'fencepost.app.delivery.dead_lettered';
     endpoint webhook_subscriptions;
 BEGIN
-    -- Own events without a tenant are alerts and these events. Telling of their deaths could go on for ever.
-    IF NOT webhook_has_app_subscriber(event_type) OR NEW.event_type LIKE 'fencepost.%' AND NEW.tenant IS NULL THEN
+    -- Telling of these events' own deaths could go on for ever.
+    IF NEW.event_type LIKE 'fencepost.app.%' OR NOT webhook_has_app_subscriber(event_type) THEN
         RETURN NULL;
     END IF;
     -- A test or a filtered delivery is discarded as it dies, and this transaction may have gone on to discard any other.
@@ -102,11 +102,11 @@ BEGIN
         RETURN NULL;
     END IF;
     SELECT * INTO endpoint FROM webhook_subscriptions s WHERE s.id = NEW.subscription_id;
-    -- Its tenant was removed, and the erasure is about to discard it.
-    IF endpoint.endpoint_masked = '(erased)' THEN
+    -- Workers are about to discard these.
+    IF endpoint.removed_at IS NOT NULL OR NEW.dead_reason = 'payload_erased' THEN
         RETURN NULL;
     END IF;
-    PERFORM webhook_publish_app_event(
+    PERFORM webhook_write_app_event(
         event_type,
         coalesce('worker ' || OLD.worker_id, nullif(current_setting('fencepost.actor', true), ''), 'worker'),
         endpoint,
@@ -138,7 +138,7 @@ CREATE FUNCTION fencepost_names_app_events(event_types text[]) RETURNS boolean
 
 
 -- Writes an event for the application. It has no tenant, so no tenant sees it and no erasure takes it.
-CREATE FUNCTION webhook_publish_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) RETURNS void
+CREATE FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) RETURNS void
     LANGUAGE plpgsql
     AS $$
 DECLARE
@@ -159,4 +159,4 @@ BEGIN
     VALUES (new_id, event_type, 'application/json', octet_length(body), 'fencepost', 'fan-out', moment);
     INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, body, moment);
 END $$;
-REVOKE ALL ON FUNCTION webhook_publish_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) FROM PUBLIC;
+REVOKE ALL ON FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) FROM PUBLIC;

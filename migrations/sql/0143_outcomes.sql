@@ -16,8 +16,18 @@ ALTER TABLE webhook_rollup_progress
     ADD COLUMN outcomes_pending bigint[] NOT NULL DEFAULT '{}';
 UPDATE webhook_rollup_progress SET outcomes_upto = upto, outcomes_pending = pending;
 
-CREATE FUNCTION webhook_outcome(states text[]) RETURNS text
-LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE AS $$
+CREATE FUNCTION fencepost_has_outcome(event_type text) RETURNS boolean
+LANGUAGE sql IMMUTABLE PARALLEL SAFE AS $$
+SELECT left(event_type, 14) <> 'fencepost.test' AND event_type <> 'fencepost.app.delivery.dead_lettered'
+$$;
+
+CREATE FUNCTION webhook_outcome(delivery uuid, upto_seq integer) RETURNS text
+LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+DECLARE
+    -- To remove a subscription or to erase a payload is to discard what waits.
+    states CONSTANT text[] := ARRAY(
+        SELECT CASE WHEN a.detail ->> 'class' IN ('subscription_removed', 'payload_erased') THEN 'DISCARDED' ELSE a.state END
+          FROM webhook_delivery_attempts a WHERE a.delivery_id = delivery AND a.seq <= upto_seq ORDER BY a.seq);
 BEGIN
     RETURN CASE WHEN 'DELIVERED' = ANY (states) THEN 'arrived'
                 WHEN 'DLQ' <> ALL (states) THEN 'open'
@@ -55,10 +65,7 @@ BEGIN
             SELECT n.id,
                    CASE WHEN n.seq = 1 THEN '{none, open}'
                         WHEN n.seq = 5 AND n.state = 'DELIVERED' THEN '{open, arrived}'
-                        ELSE (SELECT ARRAY[webhook_outcome(t.states[:n.seq - 1]), webhook_outcome(t.states)]
-                                FROM (SELECT ARRAY(SELECT a.state FROM webhook_delivery_attempts a
-                                                    WHERE a.delivery_id = n.id AND a.seq <= n.seq ORDER BY a.seq) AS states
-                                      OFFSET 0) t) END AS move
+                        ELSE ARRAY[webhook_outcome(n.id, n.seq - 1), webhook_outcome(n.id, n.seq)] END AS move
               FROM (SELECT unnest(delivery_ids) AS id, unnest(seqs) AS seq, unnest(states) AS state) n
         ),
         by_delivery AS (
@@ -74,7 +81,7 @@ BEGIN
               FROM by_delivery m
              CROSS JOIN LATERAL (
                    SELECT d.tenant, d.subscription_id, d.created_at FROM webhook_deliveries d
-                    WHERE d.id = m.id AND NOT fencepost_is_test(d.event_type) OFFSET 0) d
+                    WHERE d.id = m.id AND fencepost_has_outcome(d.event_type) OFFSET 0) d
              GROUP BY 1, 2, 3
         ),
         -- A removed tenant's counts do not come back, even once its id is used again.

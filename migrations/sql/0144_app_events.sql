@@ -90,7 +90,7 @@ END $$;
 CREATE TRIGGER webhook_subscriptions_version BEFORE INSERT OR UPDATE ON webhook_subscriptions
     FOR EACH ROW EXECUTE FUNCTION webhook_keep_version();
 
-CREATE FUNCTION webhook_publish_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) RETURNS void
+CREATE FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) RETURNS void
     LANGUAGE plpgsql
     AS $$
 DECLARE
@@ -135,7 +135,7 @@ BEGIN
     event_type := 'fencepost.app.endpoint.' || CASE WHEN endpoint.removed_at IS NOT NULL THEN 'removed'
                                                     WHEN TG_OP = 'INSERT' THEN 'added' ELSE 'changed' END;
     IF FOUND AND webhook_has_app_subscriber(event_type) THEN
-        PERFORM webhook_publish_app_event(
+        PERFORM webhook_write_app_event(
             event_type, coalesce(nullif(current_setting('fencepost.actor', true), ''), 'sql ' || session_user), endpoint, '{}');
     END IF;
     RETURN NULL;
@@ -166,11 +166,11 @@ BEGIN
         RETURN NULL;
     END IF;
     SELECT * INTO endpoint FROM webhook_subscriptions s WHERE s.id = NEW.subscription_id;
-    -- Its tenant was removed, and the erasure is about to discard it.
-    IF endpoint.endpoint_masked = '(erased)' THEN
+    -- Workers are about to discard these.
+    IF endpoint.removed_at IS NOT NULL OR NEW.dead_reason = 'payload_erased' THEN
         RETURN NULL;
     END IF;
-    PERFORM webhook_publish_app_event(
+    PERFORM webhook_write_app_event(
         event_type,
         coalesce('worker ' || OLD.worker_id, nullif(current_setting('fencepost.actor', true), ''), 'worker'),
         endpoint,

@@ -51,6 +51,12 @@ REFUSED: Final = [
         "INSERT INTO webhook_event_types (name, internal, feature) VALUES ('a', true, 'b')",
     ),
     Refused("limit_is_positive", SUBSCRIPTION.format("max_in_flight = 0")),
+    Refused("customer_limit_is_positive", SUBSCRIPTION.format("customer_max_in_flight = 0")),
+    Refused("customer_rate_is_positive", SUBSCRIPTION.format("customer_rate_limit_per_second = 0")),
+    Refused(
+        "max_endpoints_is_a_count",
+        "INSERT INTO webhook_tenants (id, max_endpoints) VALUES ('a', -1)",
+    ),
     Refused("paused_says_why", SUBSCRIPTION.format("state = 'paused'")),
     Refused("event_type_form", EVENT.format("repeat('a', 129), 0, NULL")),
     Refused("event_type_form", EVENT.format("'a b', 0, NULL")),

@@ -317,12 +317,47 @@ def test_a_failing_subscriber_alerts_and_is_replayed_and_causes_no_loop(site):
     events = site.heard()
     dead = [each["delivery"]["event_type"] for each in events if each["type"] == DEAD]
     assert dead == ["fencepost.subscription.failing"]
-    assert site.api(f"/stats?sub={app}")["dead_lettered"] == len(events) == 7
+    assert site.api(f"/stats?sub={app}")["dead_lettered"] == len(events) - len(dead) == 6
 
     site.statuses.clear()
     for delivery in site.api_list(f"/deliveries?sub={app}&state=DLQ"):
         site.calls.call("POST", f"/deliveries/{delivery['id']}/replay", json={})
     assert len(site.heard()) == 7
+
+
+def test_telling_of_dead_letters_raises_no_figure(site):
+    site.subscribe(name="orders", tenant="acme")
+    site.listen(event_types=[DEAD])
+    site.statuses["orders"] = 400
+    for _ in range(3):
+        site.publish()
+    assert len(site.heard()) == 3
+    site.run_upkeep(30)
+
+    stats = site.api("/stats")
+    assert stats["delivered"] == stats["outcomes"]["success_rate"] == 0
+    assert site.api_list("/deliveries?outcome=arrived") == []
+
+
+def test_what_a_removal_leaves_unsent_has_not_failed(site):
+    site.listen(event_types=[DEAD])
+    id_ = site.subscribe(name="orders", tenant="acme")
+    site.publish()
+    site.send()
+    site.statuses["orders"] = 503
+    site.publish()
+    site.send()
+    site.calls.call("POST", f"/subscriptions/{id_}/pause", json={})
+    site.publish()
+    site.send()
+    site.calls.call("DELETE", f"/subscriptions/{id_}", status=204)
+    site.run_upkeep(3600)
+
+    assert len(site.got["orders"]) == 2
+    assert site.heard() == []
+    outcomes = site.api("/stats?from=-1d")["outcomes"]
+    assert (outcomes["arrived"], outcomes["failed"], outcomes["open"]) == (1, 1, 0)
+    assert len(site.api_list("/deliveries?outcome=failed")) == 1
 
 
 def test_rotating_the_keys_is_no_change(site, environ):

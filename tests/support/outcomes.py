@@ -89,6 +89,9 @@ def fill_outcomes(conn: Connection[Any], months: int = 13) -> None:
     conn.execute("ANALYZE webhook_outcomes")
 
 
+_GIVING_UP = {"DISCARDED", "WITHDRAWN", "subscription_removed", "payload_erased"}
+
+
 def outcome_of(states: Iterable[str]) -> str:
     """Follow a trail row by row. This is written apart from the schema's rule, to judge it."""
     outcome, before, was_attempted = "open", None, False
@@ -97,7 +100,7 @@ def outcome_of(states: Iterable[str]) -> str:
         if state == "DELIVERED":
             return "arrived"
         if state == "DLQ" and outcome != "failed":
-            is_unsent = before in {"DISCARDED", "WITHDRAWN"} and not was_attempted
+            is_unsent = before in _GIVING_UP and not was_attempted
             outcome = "unsent" if is_unsent else "failed"
         before = state
     return outcome
@@ -106,9 +109,9 @@ def outcome_of(states: Iterable[str]) -> str:
 def recount(conn: Connection[Any], condition: str = "true", *params: object) -> Outcomes:
     """Count the outcomes of the deliveries ``d`` that meet a condition, from their trails."""
     trails = conn.execute(
-        "SELECT ARRAY(SELECT state FROM webhook_delivery_attempts WHERE delivery_id = d.id"
-        "              ORDER BY seq)"
-        f" FROM webhook_deliveries d WHERE NOT fencepost_is_test(event_type) AND {condition}",
+        "SELECT ARRAY(SELECT CASE state WHEN 'FAILED' THEN detail ->> 'class' ELSE state END"
+        "               FROM webhook_delivery_attempts WHERE delivery_id = d.id ORDER BY seq)"
+        f" FROM webhook_deliveries d WHERE fencepost_has_outcome(event_type) AND {condition}",
         params,
     )
     outcomes = [outcome_of(states) for (states,) in trails]

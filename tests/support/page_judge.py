@@ -58,6 +58,10 @@ class Opened(NamedTuple):
     figure: int | None = None  # the 152 of "152 retries in 38 deliveries"
     has_expired: bool = False  # it says that the daily counts have more
 
+    def accounts_for(self, count):
+        is_explained = self.has_expired and self.count < count
+        return self.count == count or is_explained or not self.is_whole
+
 
 def open_list(page, url):
     text = " ".join(page.request.get(url).text().split())
@@ -110,10 +114,8 @@ def judge_counts(page, path):
         elif count and _COUNTS_SOMETHING_ELSE.search(f"{label} {text}".lower()):
             if bool(opened.count) != bool(to_number(count[1])):
                 yield f"{where} opens {opened.count} rows"
-        elif count and opened.is_whole:
-            lacking = to_number(count[1]) - opened.count
-            if lacking < 0 or (lacking and not opened.has_expired):
-                yield f"{where} opens {opened.count} rows"
+        elif count and not opened.accounts_for(to_number(count[1])):
+            yield f"{where} opens {opened.count} rows"
         is_of_now = "counted" not in parse_qs(urlsplit(url).query)
         if word and is_of_now and set(opened.words) - {word}:
             yield f"{where} opens rows that are called {' and '.join(opened.words)}"

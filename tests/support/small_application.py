@@ -133,8 +133,7 @@ def each_dead_letter_but_its_own_has_one_event(ledger):
     for endpoint in ledger.endpoints:
         for delivery in endpoint.deliveries:
             times = [] if endpoint.name == APPLICATION else ledger.times_given_up(delivery)
-            if endpoint.discards_at_removal:
-                times = [at for at in times if at < endpoint.removed_at]
+            times = [at for at in times if at < endpoint.removed_at]
             count = heard.pop((endpoint.id, endpoint.tenant, delivery.event_id), 0)
             if count != len(times):
                 yield delivery.published_at, f"{delivery} died {len(times)} times, not {count}"

@@ -7,11 +7,13 @@ from uuid import UUID
 
 from support.small_ledger import DAY, Endpoint
 
+_OF_A_DEATH = "fencepost.app.delivery.dead_lettered"  # it has no outcome
+
 
 def find_wrong_counts(ledger):
     """Yield the time and the details of each count that is untrue."""
     fates = {
-        endpoint: [_Fate(ledger, each) for each in endpoint.deliveries]
+        endpoint: [_Fate(ledger, each) for each in endpoint.deliveries if each.type != _OF_A_DEATH]
         for endpoint in ledger.endpoints
     }
     unsure = {each for each in ledger.endpoints if _may_lack_notices(ledger, each)}
@@ -42,12 +44,12 @@ class _Fate:
         if delivery.is_notice:
             self.created_at = (UUID(delivery.event_id).int >> 80) / 1000
             self.created_at -= ledger.began_at.timestamp()
-        removal = [endpoint.removed_at] if endpoint.discards_at_removal else []
-        discards = [*delivery.discards, *removal]
+        discards = [*delivery.discards, endpoint.removed_at]
+        given_up = [at for at in ledger.times_given_up(delivery) if delivery.requests_until(at)]
         after_attempts = [at for at in discards if delivery.requests_until(at)]
         self._since = {
             "arrived": min((each.at for each in delivery.requests if each.is_success), default=inf),
-            "failed": min([*ledger.times_given_up(delivery), *after_attempts], default=inf),
+            "failed": min([*given_up, *after_attempts], default=inf),
             "unsent": min(discards, default=inf),
         }
 

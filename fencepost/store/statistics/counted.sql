@@ -66,9 +66,9 @@ WITH RECURSIVE walk AS (
 SELECT array_agg(w.id) FILTER (WHERE w.is_match), count(*) < %(steps)s FROM (SELECT * FROM walk LIMIT %(steps)s) w
 
 -- name: has_lived_long_enough
-NOT {is_own_type(d.event_type)}
+NOT {is_outside_statistics(d.event_type)}
 AND d.updated_at - (SELECT a.created_at FROM webhook_delivery_attempts a WHERE a.delivery_id = d.id AND a.seq = 1)
     >= %(f_min_ms)s * interval '1 millisecond'
 
 -- name: has_had_trouble
-NOT {is_own_type(d.event_type)} AND {is_not_first_attempt_success}
+NOT {is_outside_statistics(d.event_type)} AND {is_not_first_attempt_success}

@@ -137,7 +137,7 @@ SELECT d.current_state, count(*)
   FROM webhook_deliveries d
  WHERE d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
    AND d.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND d.created_at < %(until)s
-   AND {scope} AND NOT {is_own_type(d.event_type)}
+   AND {scope} AND NOT {is_outside_statistics(d.event_type)}
  GROUP BY d.current_state
 
 -- name: is_created_in_window
@@ -149,19 +149,19 @@ d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(unti
 -- Those indexes lack the event type,
 -- so the few deliveries of Fencepost's own events are counted separately and subtracted.
 SELECT (SELECT count(*) FROM webhook_deliveries d WHERE {scope})
-     - (SELECT count(*) FROM webhook_deliveries d WHERE {is_own_type(d.event_type)} AND {scope})
+     - (SELECT count(*) FROM webhook_deliveries d WHERE {is_outside_statistics(d.event_type)} AND {scope})
 
 -- name: count_undelivered_by_state
 -- Like count_deliveries_by_state, but skips the delivered majority by using the partial indexes.
 -- Dead letters are counted as in count_deliveries_in_window.
 SELECT 'DLQ', (SELECT count(*) FROM webhook_deliveries d WHERE d.dead_at >= %(since)s AND {scope})
             - (SELECT count(*) FILTER (WHERE d.dead_at >= %(since)s)
-                 FROM webhook_deliveries d WHERE {is_own_type(d.event_type)} AND {scope})
+                 FROM webhook_deliveries d WHERE {is_outside_statistics(d.event_type)} AND {scope})
 UNION ALL
 SELECT d.current_state, count(*)
   FROM (SELECT d.current_state, d.event_type FROM webhook_deliveries d
          WHERE {is_waiting} AND {scope}
         UNION ALL
         SELECT d.current_state, d.event_type FROM webhook_deliveries d WHERE d.worker_id IS NOT NULL AND {scope}) d
- WHERE NOT {is_own_type(d.event_type)}
+ WHERE NOT {is_outside_statistics(d.event_type)}
  GROUP BY d.current_state

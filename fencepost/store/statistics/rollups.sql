@@ -93,7 +93,7 @@ concerned AS NOT MATERIALIZED (
       FROM touched i
      CROSS JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
-            WHERE d.id = i.delivery_id AND NOT {is_own_type(d.event_type)} OFFSET 0) d
+            WHERE d.id = i.delivery_id AND NOT {is_outside_statistics(d.event_type)} OFFSET 0) d
 ),
 -- Histogram counts for plain trails (successes at the first attempt):
 -- the time from each new row's predecessor to that row, and the total time.
@@ -218,7 +218,7 @@ happened AS (
       FROM new_fenced f
      CROSS JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
-            WHERE d.id = f.delivery_id AND NOT {is_own_type(d.event_type)} OFFSET 0) d
+            WHERE d.id = f.delivery_id AND NOT {is_outside_statistics(d.event_type)} OFFSET 0) d
 ),
 counted AS MATERIALIZED (
     SELECT coalesce(h.subscription_id, {all_subscriptions_id}) AS subscription_id, h.minute,

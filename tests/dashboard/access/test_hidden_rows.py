@@ -13,6 +13,7 @@ from support.leaks import STEM, find, mark
 
 BLANKED = {
     "webhook_alerts": {"note"},
+    "webhook_subscriptions": {"metadata"},
     "webhook_delivery_attempts": {
         "worker_id",
         "fencing_token",

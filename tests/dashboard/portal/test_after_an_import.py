@@ -38,7 +38,7 @@ def test_changing_the_scheme_back_restores_its_signature(api, customer, old):
     before = api.get(path)
     assert customer.patch(path, json={"signature_scheme": "standard"})["signature_header"] is None
     customer.patch(path, json={"signature_scheme": old["signature_scheme"]})
-    assert api.get(path) == before
+    assert api.get(path) == before | {"version": 3}
 
 
 def test_portal_endpoint_inherits_header_templates_and_pages_mask_its_secret(make_app, records):

@@ -16,6 +16,7 @@ OPEN_TO_PUBLIC = """
     fencepost_is_event_type fencepost_takes_type webhook_is_worker_asleep webhook_states
     webhook_is_illegal_move webhook_is_illegal_start fencepost_patterns fencepost_stable_clock
     fencepost_is_test fencepost_is_misdated fencepost_merged_bucket fencepost_require_served
+    fencepost_has_outcome fencepost_names_app_events webhook_outcome
 """
 
 
