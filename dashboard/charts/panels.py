@@ -92,7 +92,7 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     " late. Test events do not count.",
     "Success rate": "Of the deliveries that were created in this period and have ended, the share "
     "that arrived. Each counts once, so a replay that succeeds raises it. A discarded dead letter "
-    "stays failed. Only tests and what was discarded unsent stay out.",
+    "stays failed. Tests and what was discarded unsent stay out.",
     "Delivered": "Successes in this period. A replay of a success counts again. The rate leaves "
     "out the time before the subscription existed. It leaves out test events, alerts and "
     "notices, as do the charts.",

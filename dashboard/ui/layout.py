@@ -60,6 +60,7 @@ from fencepost.dashboard.ui import (
 from fencepost.dashboard.ui.actions import is_read_only
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import Hold
+from fencepost.deliveries.limits import list_sending_limits
 from fencepost.errors import InvalidInputError
 from fencepost.local import practice
 from fencepost.models import Replay
@@ -69,7 +70,6 @@ from fencepost.store.configuration.subscriptions import MANAGED_MESSAGE
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
 from fencepost.store.relay.sources import list_sources
-from fencepost.subscriptions.limits import list_sending_limits
 from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import (

@@ -18,6 +18,7 @@ from fencepost.deliveries.explanation import (
     format_sending_limits,
 )
 from fencepost.deliveries.filters import StatusCodeRange
+from fencepost.deliveries.limits import SendingLimit
 from fencepost.deliveries.reasons import REASON_BY_CODE, WORDING_BY_WAIT
 from fencepost.deliveries.states import UNDER_LEASE, Fact, Phase, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
@@ -35,7 +36,6 @@ from fencepost.models import (
 )
 from fencepost.relay.sources import SourceState
 from fencepost.store.lists import MAX_SUCCESS_STATUS
-from fencepost.subscriptions.limits import SendingLimit
 from fencepost.text import format_count_with_noun, format_duration
 
 _MINUTE_SECONDS: Final = 60

@@ -47,6 +47,7 @@ from fencepost.dashboard.ui.scope import read_scope
 from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.filters import DeliveryFilter, to_absolute_time
+from fencepost.deliveries.limits import list_sending_limits
 from fencepost.deliveries.reasons import Whose
 from fencepost.deliveries.retry import RetryPolicy
 from fencepost.deliveries.states import Fact, State
@@ -73,7 +74,6 @@ from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import read_rollup_checksum
 from fencepost.store.statistics.trends import read_backlog_trend
-from fencepost.subscriptions.limits import list_sending_limits
 from fencepost.subscriptions.urls import url_warnings
 
 _DETAIL_PAGE_TEMPLATE: Final = "subscriptions/show.html"

@@ -11,6 +11,7 @@ from typing import Final
 from uuid import UUID
 
 from fencepost.deliveries.grouping import group_by
+from fencepost.deliveries.limits import list_sending_limits
 from fencepost.deliveries.reasons import (
     FIXABLE_RELEASE_CODES,
     REASON_BY_CODE,
@@ -31,7 +32,6 @@ from fencepost.models import (
     TrailRow,
     source_name_from_event_host,
 )
-from fencepost.subscriptions.limits import list_sending_limits
 from fencepost.text import escape_to_one_line, format_duration, format_timestamp
 
 FENCED_OUT_LABEL: Final = "FENCED_OUT"  # shown in place of a state for a fenced write

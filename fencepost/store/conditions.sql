@@ -171,7 +171,7 @@ n.paused_reason IS NOT NULL
 (SELECT {is_sending_paused} FROM webhook_subscriptions s WHERE s.id = {sub} AND s.removed_at IS NULL) IS TRUE
 
 -- name: max_in_flight_in_force
--- Of the operator's limit and the customer's, the lower applies. subscriptions/limits.py says the same for pages.
+-- Of the operator's limit and the customer's, the lower applies. deliveries/limits.py says the same for pages.
 least(s.max_in_flight, s.customer_max_in_flight)
 
 -- name: rate_in_force

@@ -5,7 +5,7 @@ The lower is in force. ``conditions.sql`` has the same rule for queries.
 
 from typing import NamedTuple
 
-from fencepost.subscriptions.options import SubscriptionOptions
+from fencepost.models import Subscription
 
 
 class SendingLimit(NamedTuple):
@@ -29,7 +29,7 @@ class SendingLimit(NamedTuple):
         return f"{self.in_force:,.9g} {self.unit}"
 
 
-def list_sending_limits(sub: SubscriptionOptions) -> list[SendingLimit]:
+def list_sending_limits(sub: Subscription) -> list[SendingLimit]:
     """Return the limits that either party has set."""
     limits = (
         SendingLimit("per second", sub.rate_limit_per_second, sub.customer_rate_limit_per_second),
