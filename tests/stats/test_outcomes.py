@@ -104,6 +104,22 @@ def test_tenants_are_sorted_paged_and_compared(db):
     }
 
 
+def test_the_order_by_success_rate_hides_no_outage(db):
+    now = read_database_time(db)
+    worst_first = {
+        "down": Outcomes(open=200),
+        "busy": Outcomes(open=1),
+        "went_down": Outcomes(100, open=100),
+        "rejects": Outcomes(70, 20),
+        "fine": Outcomes(5),
+    }
+    make_subscription(db, tenant="at_rest")
+    for tenant, counts in worst_first.items():
+        add_outcomes(db, [(make_subscription(db, tenant=tenant), now - DAY, counts)])
+    rows = outcomes.list_tenant_outcomes(db, TimeWindow(now - 2 * DAY, now), order="success_rate")
+    assert [each.tenant for each in rows] == [*worst_first, "at_rest"]
+
+
 def count_listed(conn):
     pages = (list_deliveries(conn, DeliveryFilter(outcome=(each,))) for each in DELIVERY_OUTCOMES)
     return Outcomes(*(len(page.rows) for page in pages))

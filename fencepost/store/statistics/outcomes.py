@@ -111,7 +111,7 @@ def list_tenant_outcomes(
 ) -> list[TenantOutcomes]:
     """Return the tenants that are not removed, including idle ones, with their outcomes.
 
-    Those without a success rate come last in either direction. ``text`` is part of an id or a name.
+    By success rate, idle ones come last in either direction. ``text`` is part of an id or a name.
     The tenants in ``first`` lead in that order. Those that have only events end the list.
     """
     query = sql.SQL(_SQL.list_tenant_outcomes).format(

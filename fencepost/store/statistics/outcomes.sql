@@ -57,7 +57,7 @@ WITH RECURSIVE published(id) AS (
            LEFT JOIN (SELECT o.tenant, {sums} FROM {slot_ranges} CROSS JOIN {rows_in_range(true)} GROUP BY o.tenant) c
                   ON c.tenant = t.id
           WHERE t.removed_at IS NULL AND (%(text)s::text IS NULL OR {has_text_in_id_or_name})) t
-  ORDER BY (%(places)s::jsonb -> t.id)::integer, {order} {direction} NULLS LAST, t.failed DESC, t.id
+  ORDER BY (%(places)s::jsonb -> t.id)::integer, {order} {direction} NULLS LAST, t.failed + t.open DESC, t.id
   LIMIT %(limit)s::bigint + %(offset)s)
 UNION ALL
 (SELECT t.id, t.name, 0, 0, 0
@@ -76,7 +76,8 @@ lower(coalesce(t.name, t.id) COLLATE "default") COLLATE "C"
 t.arrived + t.failed + t.open
 
 -- name: order_by_success_rate
-t.arrived::float8 / nullif(t.arrived + t.failed, 0)
+-- Open deliveries count as not arrived, since in an outage none has failed yet.
+t.arrived::float8 / nullif(t.arrived + t.failed + t.open, 0)
 
 -- name: order_by_failed
 t.failed
