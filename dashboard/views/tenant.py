@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
 from fencepost.dashboard.ui.periods import list_months, read_period
 from fencepost.dashboard.ui.subscription_table import read_subscription_table
-from fencepost.dashboard.views.tenants import blueprint
+from fencepost.dashboard.views.tenants import DEFAULT_TENANT_PERIOD, blueprint
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.store.configuration import tenants
@@ -62,7 +62,7 @@ def _render_region(block: str, context: dict[str, Any]) -> Response:
 
 def _read_shared_context(id_: str) -> dict[str, Any]:
     tenant = ops.tenants.read_tenant(ctx, id_)
-    period = replace(read_period(tenant=id_), sub=None)
+    period = replace(read_period(tenant=id_, automatic=DEFAULT_TENANT_PERIOD), sub=None)
     table = read_subscription_table(period, limit=_MAX_SUBSCRIPTIONS_SHOWN)
     return {"tenant": tenant, "period": period, "table": table}
 

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
@@ -19,7 +18,7 @@ from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import read_enum_query_param, select_subscription_ids
 from fencepost.dashboard.ui.periods import StatisticsPageParams, list_months, read_period
-from fencepost.dashboard.views.tenants import blueprint
+from fencepost.dashboard.views.tenants import DEFAULT_TENANT_PERIOD, blueprint
 from fencepost.deliveries import filters
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED, MAX_ROWS_SAMPLED
@@ -29,7 +28,6 @@ from fencepost.store.configuration import tenants
 from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.outcomes import TenantOrder
 
-_DEFAULT_PERIOD: Final = timedelta(days=30)
 _MAX_PAGE: Final = 1_000_000
 _SORT_LABELS: Final = {
     "failing": "Failing first",
@@ -48,7 +46,7 @@ _ORDER_BY_SORT: Final[Mapping[str, TenantOrder]] = {
 @requires_role("viewer")
 def index() -> Response:
     """Page through the tenants, in any order and for any search."""
-    period = read_period(automatic=_DEFAULT_PERIOD)
+    period = read_period(automatic=DEFAULT_TENANT_PERIOD)
     search_text, sort = _read_search_and_sort()
     limit = rows_per_page()
     page = max(1, min(request.args.get("page", 1, type=int), _MAX_PAGE))
@@ -90,7 +88,7 @@ def index() -> Response:
 def export() -> Response:
     """Download all pages of the list."""
     waiting, _ = _count_due_deliveries()
-    report = _read_report(read_period(automatic=_DEFAULT_PERIOD), waiting)
+    report = _read_report(read_period(automatic=DEFAULT_TENANT_PERIOD), waiting)
     name = f"tenants-{report.window.since:%Y-%m-%d}-to-{report.window.until:%Y-%m-%d}"
     return csv_download_response([format_csv_lines(report.as_spreadsheet())], name=name)
 

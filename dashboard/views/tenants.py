@@ -1,6 +1,6 @@
 """The forms that pause a tenant, set its limits and give access to its portal."""
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from flask import Blueprint, Response, g, request, url_for
@@ -27,6 +27,8 @@ from fencepost.store.rows import read_database_time
 
 blueprint = Blueprint("tenants", __name__)
 
+DEFAULT_TENANT_PERIOD: Final = timedelta(days=30)
+"""Tenants and a tenant's page share it, so that both show the same figures."""
 _LIMIT_FIELD_LABELS: Final = {
     "rate_limit_per_second": "Requests per second",
     "max_in_flight": "Max. in flight",

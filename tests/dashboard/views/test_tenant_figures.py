@@ -93,3 +93,13 @@ def test_a_tenants_page_names_the_cause_of_what_is_still_retried(viewer, records
         records.send(records.deliveries(records.subscription(tenant=tenant).id)[0], status)
     page = viewer.get("/tenants/acme").text
     assert re.findall(r'data-testid="cause-\w+-(\d+)"', page) == ["503"]
+
+
+def test_a_tenants_page_opens_with_the_period_of_tenants(viewer, records):
+    sub = records.subscription(tenant="acme").id
+    earlier = records.value("SELECT fencepost_now() - interval '20 days'")
+    add_outcomes(records.conn, [(sub, earlier, Outcomes(3, 1))])
+    records.deliveries(sub, 1)
+    assert "75.0 %" in cell(viewer.get("/tenants").text, "success-rate")
+    for path in ("/tenants/acme", "/_f/tenants/acme/activity"):
+        assert "75.0 %" in cell(viewer.get(path).text, "outcomes")
