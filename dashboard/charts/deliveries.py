@@ -12,21 +12,25 @@ from flask import url_for
 
 from fencepost.dashboard.charts.lines_and_bars import BarChart, lay_out_bar_chart
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.incidents import describe_cause
 from fencepost.dashboard.ui.periods import describe_window
 from fencepost.dashboard.ui.presentation import format_time_to_minute
+from fencepost.dashboard.ui.tail import Share
 from fencepost.dashboard.ui.window import NOTHING_PICKED
 from fencepost.dashboard.ui.zones import request_time_zone
-from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter
+from fencepost.deliveries.filters import DELIVERY_OUTCOMES, DeliveryFilter, StatusCodeRange
 from fencepost.health.diagnosis import is_wait_too_long
+from fencepost.models import ErrorClass
 from fencepost.stats.figures import DAY, TimeWindow
 from fencepost.stats.outcomes import Outcomes
 from fencepost.stats.periods import Steps, choose_step_length, divide_into_steps
 from fencepost.stats.reports import CountedPeriod
-from fencepost.store.statistics.outcomes import read_series_by_tenant
+from fencepost.store.statistics.outcomes import count_failures_by_cause, read_series_by_tenant
 
 # The outcomes, by the chart keys whose colours they take.
 _OUTCOME_BY_KEY: Final = {"delivered": "arrived", "failed": "open", "dead": "failed"}
 _LABEL_BY_KEY: Final = _OUTCOME_BY_KEY | {"failed": "still open"}
+_MAX_CAUSES: Final = 10
 _MAX_SMALL_STEPS: Final = 32
 _SMALL_CHART_HEIGHT: Final = 20
 _LOWEST_PART: Final = 1.5  # so that one failure among thousands can be seen
@@ -95,6 +99,23 @@ class DeliveryCharts:
         scope = DeliveryFilter(since=window.since, until=window.until if has_ended else None)
         params: dict[str, Any] = scope.to_params()
         return url_for("deliveries.index", **params, picked=NOTHING_PICKED)
+
+    def list_causes(self, tenant: str, failed: int) -> tuple[Sequence[Share], int]:
+        """Return the causes of a tenant's ``failed`` deliveries, and what they are shares of."""
+        counts, is_cut = count_failures_by_cause(ctx.conn, self.period.counted, tenant)
+        shares = []
+        for (error, status), count in list(counts.items())[:_MAX_CAUSES]:
+            url = None
+            if error in ErrorClass:  # a newer worker may know more
+                code = StatusCodeRange(status, status)
+                cause = DeliveryFilter(err=(ErrorClass(error),), code=(code,)).to_params()
+                url = f"{self.list_url(tenant, 'failed')}&{urlencode(cause, doseq=True)}"
+            shares.append(Share(describe_cause(error, status), count, url, is_whole=not is_cut))
+        known = sum(counts.values())
+        if failed > known:
+            name = "Older ones, too many to examine" if is_cut else "Cause no longer kept"
+            shares.append(Share(name, failed - known, None))
+        return shares, max(failed, known)  # the counts lag behind by some seconds
 
     def draw_large(self, tenant: str) -> tuple[BarChart, Mapping[str, Sequence[str]]]:
         """Return a tenant's chart, and the address behind each part of each bar."""

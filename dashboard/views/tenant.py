@@ -99,6 +99,7 @@ def _read_activity(shared: dict[str, Any]) -> dict[str, Any]:
         "outcomes": outcomes,
         "chart": chart,
         "links": links,
+        "failures": charts.list_causes(id_, outcomes.failed) if outcomes.failed else None,
         "retries": read_retry_causes(period.filter_of_figure("retried")),
         "healths": {sub: each.health for sub, each in healths.items()},
         "chosen": chosen,

@@ -5,6 +5,7 @@ adds nothing, so compare a window with ``read_known_since`` before its figures a
 """
 
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
@@ -12,6 +13,8 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.types.json import Jsonb
 
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.models import MAX_ROWS_SAMPLED
 from fencepost.stats.figures import (
     DAY,
     HOUR,
@@ -28,6 +31,7 @@ from fencepost.stats.outcomes import (
     first_kept_day,
     start_of_month,
 )
+from fencepost.store.lists import filter_to_sql
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_timestamp_array,
@@ -136,6 +140,22 @@ def read_most_failed(
     params = {"tenant": tenant, "everything": ALL_SUBSCRIPTIONS_ID, "limit": limit}
     params |= _slot_params(conn, [window])
     return dict(conn.execute(_SQL.read_most_failed, params, prepare=False).fetchall())
+
+
+def count_failures_by_cause(
+    conn: Connection[Any], window: TimeWindow, tenant: str
+) -> tuple[dict[tuple[str, int], int], bool]:
+    """Count a tenant's failed deliveries that are kept, by error and status, the commonest first.
+
+    Also return whether there were too many, so that only the newest were examined.
+    """
+    scope = DeliveryFilter(tenant=(tenant,), since=window.since, until=window.until)
+    in_scope, _ = filter_to_sql(scope)
+    has_failed, params = filter_to_sql(replace(scope, outcome=("failed",)))
+    query = sql.SQL(_SQL.count_failures_by_cause).format(in_scope=in_scope, has_failed=has_failed)
+    rows = conn.execute(query, params | {"limit": MAX_ROWS_SAMPLED}, prepare=False).fetchall()
+    counts = {(error, status): failed for error, status, failed, _ in rows if failed}
+    return counts, sum(examined for *_, examined in rows) == MAX_ROWS_SAMPLED
 
 
 def _read_series[KeyT](

@@ -89,3 +89,13 @@ SELECT o.subscription_id, {sum_of(2)} AS failed
  GROUP BY o.subscription_id
  ORDER BY failed DESC, o.subscription_id
  LIMIT %(limit)s
+
+-- name: count_failures_by_cause
+-- The LIMIT bounds one range of webhook_deliveries_failed_of_tenant. That range has retries and tests too.
+SELECT webhook_error(d.last_error, d.last_status) AS error, coalesce(d.last_status, 0) AS status,
+       count(*) FILTER (WHERE {has_failed}) AS failed, count(*) AS examined
+  FROM (SELECT * FROM webhook_deliveries d
+         WHERE {in_scope} AND d.last_error IS NOT NULL
+         ORDER BY d.id DESC LIMIT %(limit)s) d
+ GROUP BY 1, 2
+ ORDER BY failed DESC, 1, 2

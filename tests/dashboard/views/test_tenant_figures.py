@@ -103,3 +103,41 @@ def test_a_tenants_page_opens_with_the_period_of_tenants(viewer, records):
     assert "75.0 %" in cell(viewer.get("/tenants").text, "success-rate")
     for path in ("/tenants/acme", "/_f/tenants/acme/activity"):
         assert "75.0 %" in cell(viewer.get(path).text, "outcomes")
+
+
+def test_the_causes_are_those_of_the_periods_failures(viewer, records, monkeypatch):
+    def causes(query=""):
+        page = viewer.get(f"/tenants/acme{query}").text
+        return "".join(re.findall(r'data-testid="failures">(.*?)</ul>', page, re.DOTALL))
+
+    def counts(part):
+        return re.findall(r"</b>: ([\w ]+)", part)
+
+    sub = records.subscription(tenant="acme").id
+    ids = records.deliveries(sub, 4)
+    for each, status in zip(ids, (404, 404, 301, 503), strict=True):
+        records.send(each, status)
+    records.discard(ids[0])
+    records.dead(records.subscription(tenant="globex").id, 1)
+    earlier = records.value("SELECT fencepost_now() - interval '20 days'")
+    add_outcomes(records.conn, [(sub, earlier, Outcomes(0, 4))])
+    roll(records.conn)
+    assert counts(causes()) == ["2", "1", "4"]
+    urls = re.findall(r'href="([^"]+)"', causes())
+    assert [matches(viewer, html.unescape(url)) for url in urls] == ["2", "1"]
+    assert counts(causes("?from=-1d")) == ["2", "1"]
+    assert counts(causes("?from=-30d&to=-10d")) == ["4"]
+    assert "no longer kept" in causes()
+    assert not causes("?from=-9d&to=-2d")
+    monkeypatch.setattr("fencepost.store.statistics.outcomes.MAX_ROWS_SAMPLED", 3)
+    assert counts(causes()) == ["at least 1", "at least 1", "5"]
+    assert "no longer kept" not in causes()
+
+
+def test_no_replay_is_offered_for_a_removed_endpoint(admin, records, post):
+    sub = records.subscription(tenant="acme").id
+    records.dead(sub, 2)
+    assert 'data-testid="replay-all"' in admin.get("/tenants/acme").text
+    assert post(admin, f"/subscriptions/{sub}/remove").status_code == 303
+    for path in ("/tenants/acme", f"/subscriptions/{sub}"):
+        assert not re.search(r"Replay\b", admin.get(path).text), path
