@@ -28,6 +28,7 @@ class Incident(TypedDict):
     cause: Annotated[str, Meta(description="the error class of its last failure")]
     status: Annotated[int | None, Meta(description="the HTTP status of its last failure")]
     began_at: Annotated[Moment, Meta(description="its first failure")]
+    last_failure_at: Annotated[Moment, Meta(description="its latest failure")]
     told_at: Annotated[Moment | None, Meta(description="when its first notice was published")]
     pauses_at: Annotated[
         Moment | None,

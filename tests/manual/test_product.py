@@ -126,7 +126,7 @@ def test_every_recipe_works_as_typed(environ, db_url, fresh_database, tmp_path):
                 serve_zapier(product)
                 change_plans(product)
                 keep_the_crm_in_step(product)
-                show_the_banner(product)
+                show_the_banner(product, db_url)
                 report_the_month(product, began)
                 assert up.end() == 0
                 assert product.has_banner("globex"), "the page needs no Fencepost"
@@ -207,7 +207,7 @@ def keep_the_crm_in_step(product):
     eventually(product.has_exact_copy)
 
 
-def show_the_banner(product):
+def show_the_banner(product, db_url):
     def banners():
         product.run("find-failing")
         return {each for each in ("acme", "globex", "umbrella") if product.has_banner(each)}
@@ -219,6 +219,18 @@ def show_the_banner(product):
     eventually(lambda: banners() == {"globex", "umbrella"})
     product.gone.remove("/umbrella")
     product.admin.subscriptions.resume(endpoints["umbrella"])
+    with psycopg.connect(db_url, autocommit=True) as conn:
+
+        def banners_after(quiet):
+            conn.execute(
+                "UPDATE webhook_incidents SET told_at = coalesce(told_at, now()),"
+                " last_failure_at = now() - %s::interval WHERE tenant = ANY (%s)",
+                [quiet, list(endpoints)],
+            )
+            return banners()
+
+        eventually(lambda: banners_after("25 hours") == {"globex"})  # which is still paused
+        eventually(lambda: banners_after("1 hour") == {"globex", "umbrella"})
     product.publish("umbrella")
     eventually(lambda: banners() == {"globex"})
 
