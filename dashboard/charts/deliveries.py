@@ -1,4 +1,4 @@
-"""Tenants' deliveries by outcome: their charts, and the lists behind them."""
+"""Deliveries by outcome: their charts, and the lists behind them."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -7,8 +7,9 @@ from functools import cached_property
 from itertools import batched
 from typing import Any, Final
 from urllib.parse import urlencode
+from uuid import UUID
 
-from flask import url_for
+from flask import g, url_for
 
 from fencepost.dashboard.charts.lines_and_bars import BarChart, lay_out_bar_chart
 from fencepost.dashboard.context import ctx
@@ -25,7 +26,11 @@ from fencepost.stats.figures import DAY, TimeWindow
 from fencepost.stats.outcomes import Outcomes
 from fencepost.stats.periods import Steps, choose_step_length, divide_into_steps
 from fencepost.stats.reports import CountedPeriod
-from fencepost.store.statistics.outcomes import count_failures_by_cause, read_series_by_tenant
+from fencepost.store.statistics.outcomes import (
+    count_failures_by_cause,
+    read_outcome_series,
+    read_series_by_tenant,
+)
 
 # The outcomes, by the chart keys whose colours they take.
 _OUTCOME_BY_KEY: Final = {"delivered": "arrived", "failed": "open", "dead": "failed"}
@@ -41,6 +46,7 @@ class DeliveryCharts:
     """Draws the known part of a period, and says how that differs from what was asked for."""
 
     period: CountedPeriod
+    sub: UUID | None = None  # narrows the large chart and the lists
 
     @cached_property
     def steps(self) -> Steps:
@@ -98,7 +104,7 @@ class DeliveryCharts:
         has_ended = window.until < self.period.asked.until or self.period.has_ended
         scope = DeliveryFilter(since=window.since, until=window.until if has_ended else None)
         params: dict[str, Any] = scope.to_params()
-        return url_for("deliveries.index", **params, picked=NOTHING_PICKED)
+        return url_for("deliveries.index", **params, sub=self.sub, picked=NOTHING_PICKED)
 
     def list_causes(self, tenant: str, failed: int) -> tuple[Sequence[Share], int]:
         """Return the causes of a tenant's ``failed`` deliveries, and what they are shares of."""
@@ -117,9 +123,10 @@ class DeliveryCharts:
             shares.append(Share(name, failed - known, None))
         return shares, max(failed, known)  # the counts lag behind by some seconds
 
-    def draw_large(self, tenant: str) -> tuple[BarChart, Mapping[str, Sequence[str]]]:
-        """Return a tenant's chart, and the address behind each part of each bar."""
-        series = read_series_by_tenant(ctx.conn, self.steps.windows, [tenant])[tenant]
+    def draw_large(self, tenant: str | None) -> tuple[BarChart, Mapping[str, Sequence[str]]]:
+        """Return the chart of a tenant or of all, and the address behind each part of each bar."""
+        windows = self.steps.windows
+        series = read_outcome_series(ctx.conn, windows, self.sub, tenant=tenant or g.actor.tenant)
         chart = lay_out_bar_chart(
             [
                 {key: getattr(each, name) for key, name in _OUTCOME_BY_KEY.items()}
@@ -128,8 +135,9 @@ class DeliveryCharts:
             keys=_LABEL_BY_KEY,
             steps=self.steps,
             has_ended=self.period.has_ended,
+            magnifies_few=True,
         )
-        urls = [self._url_of(each) for each in self.steps.windows]
+        urls = [self._url_of(each) for each in windows]
         links = {
             key: [_narrow_url(url, tenant, [name]) for url in urls]
             for key, name in _OUTCOME_BY_KEY.items()
@@ -144,9 +152,9 @@ class DeliveryCharts:
         return {tenant: _stack_bars(each) for tenant, each in series.items()}
 
 
-def _narrow_url(url: str, tenant: str, outcomes: Sequence[str]) -> str:
+def _narrow_url(url: str, tenant: str | None, outcomes: Sequence[str]) -> str:
     """Add to a list's address. A page has too many of these to build each with ``url_for``."""
-    return f"{url}&{urlencode({'tenant': tenant, 'outcome': outcomes}, doseq=True)}"
+    return f"{url}&{urlencode({'tenant': tenant or (), 'outcome': outcomes}, doseq=True)}"
 
 
 def _stack_bars(series: Sequence[Outcomes]) -> Mapping[str, str]:

@@ -17,6 +17,7 @@ _MIN_BAR_HEIGHT_PERCENT: Final = (
 )
 # The parts of the y axis above and below zero each span at least this fraction of the data's range.
 _MIN_EXTENT_FROM_ZERO_FRACTION: Final = 0.08
+_SPLIT_PERCENT: Final = 70  # the zero line of a chart with two scales, from the top
 _MAX_TICKS_PER_AXIS: Final = 6
 _TIME_TICK_INTERVALS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
@@ -132,16 +133,20 @@ def lay_out_bar_chart(
     steps: Steps,
     has_ended: bool,
     earlier: ComparisonSeries | None = None,
+    magnifies_few: bool = False,
 ) -> BarChart:
     """Lay out a bar for the values of each step.
 
-    The first key rises above the zero line, and the others hang below it.
+    The first key rises above the zero line, and the others hang below it. With ``magnifies_few``
+    they get a scale of their own where they would be too small to show a trend.
     """
     first, *others = keys
     highest = max((numbers[first] for numbers in slots), default=0)
     deepest = max((sum(numbers[key] for key in others) for numbers in slots), default=0)
     earlier_values = earlier.non_null_values if earlier else ()
-    scale = diverging_scale(max([highest, *earlier_values]), deepest)
+    are_few = 0 < deepest < (highest + deepest) * (100 - _SPLIT_PERCENT) / 100
+    make_scale = split_scale if magnifies_few and are_few else diverging_scale
+    scale = make_scale(max([highest, *earlier_values]), deepest)
     bars = []
     columns = _column_x_and_widths(len(slots))
     for window, numbers, (x, width) in zip(steps.windows, slots, columns, strict=True):
@@ -352,6 +357,20 @@ def diverging_scale(highest: float, deepest: float) -> YAxisScale:
         return round(100 * (top - value) / (top + depth), 2)
 
     marks = (n * unit for n in range(int(top // unit), -int(depth // unit) - 1, -1))
+    return YAxisScale(
+        y=y_percent,
+        ticks=tuple(ChartAxisTick(y_percent(mark), format_count(abs(mark))) for mark in marks),
+    )
+
+
+def split_scale(highest: float, deepest: float) -> YAxisScale:
+    """Return a scale whose zero line has a fixed place, and which labels only its extremes."""
+
+    def y_percent(value: float) -> float:
+        per_unit = _SPLIT_PERCENT / highest if value > 0 else (100 - _SPLIT_PERCENT) / deepest
+        return round(_SPLIT_PERCENT - value * per_unit, 2)
+
+    marks = (highest, 0, -deepest)
     return YAxisScale(
         y=y_percent,
         ticks=tuple(ChartAxisTick(y_percent(mark), format_count(abs(mark))) for mark in marks),

@@ -12,6 +12,7 @@ from flask import g, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.dashboard.charts.comparison import ComparisonPeriod
+from fencepost.dashboard.charts.deliveries import DeliveryCharts
 from fencepost.dashboard.charts.lines_and_bars import (
     BarChart,
     ComparisonSeries,
@@ -156,6 +157,7 @@ class PeriodCharts:
     """The charts for the part of a period that is kept, loaded on first use."""
 
     def __init__(self, period: StatisticsPageParams) -> None:
+        self._asked = period
         self._period = period.kept or period
         self._steps = self._period.steps
         self.comparison = ComparisonPeriod(self._period)
@@ -177,6 +179,12 @@ class PeriodCharts:
             seg=END_TO_END_DURATION_NAME,
         )
         return cls(period)
+
+    @cached_property
+    def deliveries(self) -> DeliveryCharts:
+        """The outcomes of the whole period, which are known for longer than its other figures."""
+        counted = ops.reports.read_counted_period(ctx, self._asked.window)
+        return DeliveryCharts(counted, self._asked.sub)
 
     @cached_property
     def metrics_time_series(self) -> TimeSeries:

@@ -45,6 +45,7 @@ class SuccessTile:
     """
 
     outcomes: Outcomes | None
+    since: datetime  # the start of what is counted
     failed_url: str
     unended: Sequence[Unended]
     is_in_doubt: bool
@@ -76,6 +77,7 @@ def read_success_tile(
     is_behind = _is_long_ago(as_of) and (as_of < window.until or outcomes.open > 0)
     return SuccessTile(
         outcomes=outcomes if window.length else None,
+        since=window.since,
         failed_url=_list_url(replace(in_period, outcome=("failed",))),
         unended=[each for each in unended if each.total],
         is_in_doubt=is_in_doubt or is_behind,

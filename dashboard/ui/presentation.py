@@ -83,6 +83,11 @@ def format_time_to_minute(moment: datetime) -> str:
     return f"{local:%Y-%m-%d %H:%M}{suffix}"
 
 
+def format_date(moment: datetime) -> str:
+    """Format a timestamp's day in the reader's zone."""
+    return f"{_to_viewer_time_zone(moment):%Y-%m-%d}"
+
+
 def format_time_to_second(moment: datetime) -> str:
     """Format a timestamp to the second, with the offset of the reader's zone."""
     return _to_viewer_time_zone(moment).isoformat(" ", "seconds").replace("+00:00", "Z")

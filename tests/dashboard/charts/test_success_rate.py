@@ -171,7 +171,11 @@ def test_a_period_past_what_is_kept_says_what_is_not_known(viewer, records, sub)
     for path in ("/subscriptions", "/tenants/acme", f"/subscriptions/{sub}", "/overview"):
         page = viewer.get(f"{path}?from=-90d&vs=previous").text
         assert "not known before 2025-03-06 12:00Z" in page, path
-    assert rows_of(page, "outcomes-table")[0][0] == "2025-03-06 12:00Z"
+        if path != "/subscriptions":
+            assert rows_of(page, "outcomes-table")[-1] == ["Total", "9", "0", "1"], path
+    assert text(page, "since-delivered") == "since 2025-03-06"
+    assert "since-success" not in page
+    assert rows_of(page, "attempts-table")[0][0] == "2025-03-06 12:00Z"
     assert ">10 a day<" in page
     assert tiles(page)["success"][0] == "90.0"
     assert "no longer kept" in text(viewer.get(tiles(page)["failed"][1]).text, "period-note")
@@ -181,10 +185,18 @@ def test_a_period_past_what_is_kept_says_what_is_not_known(viewer, records, sub)
     assert tiles(page)["success"][0] == "88.9"
     assert "it is of 2025-02-10 00:00Z to" in text(page, "period-note")
     assert text(page, "tile-delivered").endswith("Not known Last week: not known")
-    assert "outcomes-table" not in page
+    assert "attempts-table" not in page
     assert "not known</span>" in viewer.get("/subscriptions?from=-60d&to=-40d").text
     page = viewer.get("/overview?from=2024-11-01&to=2024-12-01").text
     assert text(page, "tile-success").endswith("Not known")
+
+
+def test_a_few_failures_among_many_show_their_trend(viewer, records, sub):
+    days = [(sub, NOW - ago * DAY, Outcomes(9000, failed)) for ago, failed in ((60, 1), (50, 3))]
+    add_outcomes(records.conn, days)
+    records.conn.execute("UPDATE webhook_rollup_progress SET expired_upto = '2025-03-06 12:00Z'")
+    chart = markup(viewer.get("/overview?from=-90d").text, "traffic")
+    assert re.findall(r'<rect class="k-dead"[^>]* height="([\d.]+)%"', chart) == ["10.0", "30.0"]
 
 
 def test_the_rate_outlasts_the_last_delivery(viewer, records, sub):
@@ -192,4 +204,6 @@ def test_the_rate_outlasts_the_last_delivery(viewer, records, sub):
     records.conn.execute("UPDATE webhook_rollup_progress SET expired_upto = '2025-03-06 12:00Z'")
     page = viewer.get("/overview?from=-90d").text
     assert tiles(page)["success"][0] == "75.0"
+    assert rows_of(page, "outcomes-table")[-1] == ["Total", "3", "0", "1"]
+    assert "outcomes-table" not in viewer.get("/overview?from=-90d&tenant=globex").text
     assert "is still kept" in text(page, "latest")

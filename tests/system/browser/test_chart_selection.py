@@ -87,3 +87,11 @@ def test_tiles_with_local_times_do_not_overflow_at_any_width(site, new_page):
     for width in (320, 480, 700, 1024, 1280):
         page.set_viewport_size({"width": width, "height": 800})
         assert page.locator(".tile").evaluate_all(too_wide) == [], width
+
+
+def test_on_a_phone_the_tiles_come_before_what_needs_attention(site, page):
+    page.set_viewport_size({"width": 375, "height": 750})
+    open_chart(site, page)
+    names = ("comparison", "tile-success", "attention", "chart-outcomes")
+    tops = [page.get_by_test_id(name).bounding_box()["y"] for name in names]
+    assert tops == sorted(tops)
