@@ -1,5 +1,6 @@
 """An upgrade counts the outcomes of the days that are still whole."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 import psycopg
@@ -7,7 +8,7 @@ import pytest
 
 from fencepost.stats.figures import DAY, round_up_to_period
 from fencepost.store.rows import fetch_value, read_database_time
-from fencepost.store.schema import migrate
+from fencepost.store.schema import current_revision, head_revision, migrate
 from fencepost.store.statistics.outcomes import read_known_since
 from fencepost.store.statistics.rollups import roll_up_new_trail_rows
 from support.factories import stop_time
@@ -35,6 +36,35 @@ def test_an_installation_that_has_deleted_nothing_gets_all_its_counts(restored, 
         assert read_stored(conn) == recount(conn)
         assert read_stored(conn, tenant="acme") == recount(conn, "tenant = 'acme'")
         assert recount(conn).success_rate < 1
+
+
+def test_an_upgrade_that_is_interrupted_after_any_commit_can_be_finished(restored, monkeypatch):
+    url, commit = restored("0.8.0"), psycopg.Connection.commit
+
+    def finishes_within(commits):
+        left = iter(range(commits))
+
+        def commit_and_interrupt(conn):
+            commit(conn)
+            if next(left, None) is None:
+                raise KeyboardInterrupt
+
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+            patch.setattr(psycopg.Connection, "commit", commit_and_interrupt)
+            migrate(url)
+        return current_revision(conn) == head_revision()
+
+    with psycopg.connect(url, autocommit=True) as conn:
+        # A revision may begin anew, so it gets one more commit each time.
+        commits, stopped_at = 0, set()
+        while not finishes_within(commits):
+            commits = commits + 1 if current_revision(conn) in stopped_at else 0
+            stopped_at.add(current_revision(conn))
+        assert {"0139", "0140", "0141", "0142", "0143"} <= stopped_at
+        migrate(url)
+        stop_time(conn, fetch_value(conn, "SELECT max(created_at) FROM webhook_deliveries") + DAY)
+        catch_up(conn)
+        assert read_stored(conn) == recount(conn)
 
 
 def test_the_day_that_retention_has_reached_is_not_known(restored):

@@ -53,7 +53,7 @@ def test_paths_and_parameters_leave_the_database_even_if_saved_during_the_upgrad
     ids = [add_and_edit("before")]
     with monkeypatch.context() as patch:
         upgrade = command.upgrade
-        patch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0143"))
+        patch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0144"))
         migrate(url)
     assert TOKEN not in str(run(url, "SELECT params FROM webhook_operator_actions"))
     ids.append(add_and_edit("meanwhile"))

@@ -1,5 +1,5 @@
 -- Until now, workers of 0.8.0 have added outcomes to whole replays only.
--- So add the outcomes that still wait, and count again the parts of the replays that may have changed since 0142.
+-- So add the outcomes that still wait, and count again the parts of the replays that may have changed since 0144.
 LOCK webhook_replays, webhook_replay_outcomes;
 
 DO $$
