@@ -20,7 +20,7 @@ from fencepost.stats.counted import Figure
 from fencepost.stats.figures import DeliveryMetrics, DurationKind, TimeWindow
 from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.statistics.figures import read_metrics_by_subscription
-from fencepost.store.statistics.outcomes import read_most_failed, read_outcomes_by_subscription
+from fencepost.store.statistics.outcomes import list_most_failed, read_outcomes_by_subscription
 
 _MAX_CANDIDATES: Final = 100
 _MAX_NAMED: Final = 3
@@ -87,33 +87,40 @@ def _read_rises(change: Change, comparison: Comparison, tenant: str | None) -> C
     searched = replace(figure, window=before) if change.kind == "delivered" else figure
     ids = ops.counted.list_main_subscriptions(ctx, searched, _MAX_CANDIDATES)
 
-    def count_harm(window: TimeWindow) -> Mapping[UUID, int]:
+    def read_metrics(window: TimeWindow) -> Mapping[UUID, DeliveryMetrics]:
         durations = (DurationKind.PARKED, DurationKind.TOTAL)
-        found = read_metrics_by_subscription(ctx.conn, window, ids, of=durations, tenant=tenant)
-        return {id_: _count_harm(figure, each) for id_, each in found.items()}
+        return read_metrics_by_subscription(ctx.conn, window, ids, of=durations, tenant=tenant)
 
-    earlier = count_harm(before)
-    return Counter({id_: n - earlier[id_] for id_, n in count_harm(now).items()})
+    earlier, later = read_metrics(before), read_metrics(now)
+    return Counter({id_: _count_rise(figure, earlier[id_], later[id_]) for id_ in later})
 
 
 def _read_rises_in_failures(comparison: Comparison, tenant: str | None) -> Counter[UUID]:
-    """Scale the earlier failures to the period's traffic, as a rate does."""
-    now, before = comparison.now, comparison.before
-    failed = read_most_failed(ctx.conn, now.window, tenant=tenant, limit=_MAX_CANDIDATES)
-    earlier = read_outcomes_by_subscription(ctx.conn, before.window, failed, tenant=tenant)
-    growth = now.ended / before.ended
-    return Counter({id_: n - round(earlier[id_].failed * growth) for id_, n in failed.items()})
+    now, before = comparison.now.window, comparison.before.window
+    ids = list_most_failed(ctx.conn, now, tenant=tenant, limit=_MAX_CANDIDATES)
+    earlier = read_outcomes_by_subscription(ctx.conn, before, ids, tenant=tenant)
+    rises = Counter[UUID]()
+    for id_, each in read_outcomes_by_subscription(ctx.conn, now, ids, tenant=tenant).items():
+        ended = each.arrived + each.failed
+        rises[id_] = _count_shortfall(each.arrived, ended, earlier[id_].success_rate)
+    return rises
 
 
-def _count_harm(figure: Figure, metrics: DeliveryMetrics) -> int:
+def _count_rise(figure: Figure, before: DeliveryMetrics, now: DeliveryMetrics) -> int:
     match figure.name:
         case "dead":
-            return metrics.dead
+            return now.dead - before.dead
         case "unended":
-            return metrics.backlog_growth
+            return now.backlog_growth
         case "failed_first":
-            return metrics.ended - metrics.retries - metrics.first_delivered
+            firsts = now.ended - now.retries
+            return _count_shortfall(now.first_delivered, firsts, before.first_try_rate)
         case "delivered":
-            return -metrics.delivered
+            return before.delivered - now.delivered
         case _:
-            return figure.count_in(metrics)
+            return figure.count_in(now) - figure.count_in(before)
+
+
+def _count_shortfall(successes: int, of_all: int, earlier_rate: float | None) -> int:
+    """Return how many more would have succeeded at a subscription's own earlier rate."""
+    return round(of_all * (1 if earlier_rate is None else earlier_rate)) - successes

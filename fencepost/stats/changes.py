@@ -72,9 +72,8 @@ class Comparison:
             yield Change("dead", before.dead, now.dead)
         # What is under way when a period ends is no backlog, so allow a minute's deliveries.
         under_way = max(_MIN_RISE, now.received * MINUTE / max(MINUTE, self.now.window.length))
-        growth = before.backlog_growth
-        if now.backlog_growth >= max(0, growth) * _MIN_RISE_FACTOR + under_way:
-            yield Change("backlog", growth, now.backlog_growth)
+        if now.backlog_growth >= under_way:  # even if it grew as fast before
+            yield Change("backlog", before.backlog_growth, now.backlog_growth)
         took, then = (
             each.percentiles_of_segment(END_TO_END_DURATION_NAME) for each in (now, before)
         )

@@ -96,8 +96,8 @@ def test_tenants_are_sorted_paged_and_compared(db):
     assert listed(order="deliveries", is_descending=True, offset=1, limit=2) == ["a", "b"]
     assert listed(order="failed", is_descending=True, limit=1) == ["a"]
     assert listed(text="IDL") == ["idle"]
-    most_failed = outcomes.read_most_failed(db, later, tenant=None, limit=2)
-    assert most_failed == {subs["a"]: 10, subs["b"]: 1}
+    most_failed = outcomes.list_most_failed(db, later, tenant=None, limit=2)
+    assert most_failed == [subs["a"], subs["b"]]
     assert outcomes.read_series_by_tenant(db, [earlier, later], ["c", "idle"]) == {
         "c": [Outcomes(500, 3), Outcomes(500)],
         "idle": [Outcomes(), Outcomes()],

@@ -133,13 +133,13 @@ def list_tenant_outcomes(
     return [TenantOutcomes(tenant, name, Outcomes(*counts)) for tenant, name, *counts in rows]
 
 
-def read_most_failed(
+def list_most_failed(
     conn: Connection[Any], window: TimeWindow, *, tenant: str | None, limit: int
-) -> dict[UUID, int]:
-    """Return the subscriptions of which most deliveries failed, each with that number."""
+) -> list[UUID]:
+    """Return the subscriptions of which most deliveries failed."""
     params = {"tenant": tenant, "everything": ALL_SUBSCRIPTIONS_ID, "limit": limit}
     params |= _slot_params(conn, [window])
-    return dict(conn.execute(_SQL.read_most_failed, params, prepare=False).fetchall())
+    return [id_ for (id_,) in conn.execute(_SQL.list_most_failed, params, prepare=False)]
 
 
 def count_failures_by_cause(

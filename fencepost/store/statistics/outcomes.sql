@@ -82,12 +82,12 @@ t.arrived::float8 / nullif(t.arrived + t.failed + t.open, 0)
 -- name: order_by_failed
 t.failed
 
--- name: read_most_failed
-SELECT o.subscription_id, {sum_of(2)} AS failed
+-- name: list_most_failed
+SELECT o.subscription_id
   FROM {slot_ranges} CROSS JOIN {rows_in_range(true)}
  WHERE o.subscription_id <> %(everything)s AND (%(tenant)s::text IS NULL OR o.tenant = %(tenant)s)
  GROUP BY o.subscription_id
- ORDER BY failed DESC, o.subscription_id
+ ORDER BY {sum_of(2)} DESC, o.subscription_id
  LIMIT %(limit)s
 
 -- name: count_failures_by_cause

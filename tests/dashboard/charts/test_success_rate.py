@@ -158,6 +158,32 @@ def test_a_comparison_leads_with_what_got_worse_and_names_who(viewer, app, recor
     assert "to 97.1 %, led by shop; dead letters rose from 0 to 15, led by shop" in said
 
 
+def test_a_comparison_blames_no_customer_who_has_improved(viewer, records, sub):
+    stop_time(records.conn, NOW - 100 * DAY)
+    broke, quiet = (records.subscription(each, tenant=each).id for each in ("broke", "quiet"))
+    then, now = NOW - 30 * HOUR, NOW - 6 * HOUR
+    add_outcomes(records.conn, [
+        (sub, then, Outcomes(40, 60)), (sub, now, Outcomes(50, 50)),
+        (broke, then, Outcomes(5)), (broke, now, Outcomes(0, 5)),
+        (quiet, then, Outcomes(600)), (quiet, now, Outcomes(100)),
+    ])  # fmt: skip
+    catch_up(records)
+    said = text(viewer.get("/overview?vs=day").text, "comparison")
+    assert said.endswith("fell from 91.5 % to 73.2 %, led by broke.")
+
+
+@pytest.mark.slow
+def test_the_second_day_of_an_outage_is_worse_than_its_first(viewer, records, sub):
+    stop_time(records.conn, NOW - 100 * DAY)
+    down = records.subscription("erp", tenant="globex").id
+    for ago in (30 * HOUR, 6 * HOUR):
+        stop_time(records.conn, NOW - ago)
+        records.deliveries(down, 20)
+    catch_up(records)
+    said = text(viewer.get("/overview?vs=day").text, "comparison")
+    assert said == "Worse than yesterday: the backlog grew by 20, led by globex."
+
+
 @pytest.mark.slow
 def test_a_period_past_what_is_kept_says_what_is_not_known(viewer, records, sub):
     arrive(records, sub)
