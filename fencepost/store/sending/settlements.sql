@@ -43,6 +43,10 @@ trail AS (
 )
 SELECT ARRAY(SELECT n FROM moved);
 
+-- name: keeps_last_failure
+-- To give up delivery d does not change why it failed. Its dead_reason says why it was given up.
+d.last_error IS NOT NULL AND (h.fact = 'DISCARDED' OR h.error = 'subscription_removed')
+
 -- name: record_lease_outcomes
 -- Records every way in which a worker can end its lease, fenced as in leases.sql.
 -- Locked deliveries are skipped and reported.
@@ -82,8 +86,10 @@ moved AS (
                - CASE WHEN h.from_state = 'LEASED' THEN d.next_attempt_at WHEN h.refund = 1 THEN d.updated_at END, '0'),
            expiries = CASE WHEN h.is_outcome THEN 0 ELSE d.expiries END,
            lane = CASE WHEN h.is_outcome AND d.lane = 2 THEN 0 ELSE d.lane END,
-           last_status = CASE WHEN h.is_outcome OR h.error IS NOT NULL THEN h.status ELSE d.last_status END,
-           last_error = CASE WHEN h.fact = 'RELEASED' THEN coalesce(h.error, d.last_error) ELSE h.error END,
+           last_status = CASE WHEN {keeps_last_failure} THEN d.last_status
+                              WHEN h.is_outcome OR h.error IS NOT NULL THEN h.status ELSE d.last_status END,
+           last_error = CASE WHEN {keeps_last_failure} THEN d.last_error
+                             WHEN h.fact = 'RELEASED' THEN coalesce(h.error, d.last_error) ELSE h.error END,
            dead_at = CASE WHEN h.to_state = 'DLQ' THEN t.now END,
            dead_reason = CASE WHEN h.to_state = 'DLQ' THEN h.reason END,
            -- A failed test leaves no dead letter to act on.

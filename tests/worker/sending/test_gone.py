@@ -10,11 +10,14 @@ import pytest
 from fencepost.health.messages import notice_to_mail_item
 from fencepost.models import AttemptResult
 from fencepost.producer import Producer
-from fencepost.store.configuration.subscriptions import pause_subscription
+from fencepost.stats.figures import DAY, TimeWindow
+from fencepost.store.configuration.subscriptions import pause_subscription, remove_subscription
 from fencepost.store.configuration.tenants import remove_tenant
+from fencepost.store.health.diagnoses import read_diagnoses_of_tenants
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history.verify import verify_database
 from fencepost.store.publishing.publish import publish_test_event
+from fencepost.store.statistics.outcomes import count_failures_by_cause
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.sending import settle
 from support.factories import pass_time, subscribe
@@ -91,6 +94,28 @@ def test_a_410_removes_it_and_discards_everything_without_telling_anybody(make, 
         assert (alerted(db), claim_due_notices(db)) == ([], [])
     assert hook.value("SELECT count(*) FROM webhook_incidents") == 0
     assert hook.value("SELECT sum(dead) FROM webhook_rollups") == 0
+    assert not verify_database(db).broken
+
+
+@pytest.mark.parametrize(("error", "status"), [("http_4xx", 410), ("http_5xx", 503)])
+def test_a_removal_keeps_the_cause_of_failures_and_leaves_the_tenant_healthy(
+    make, endpoint_keyring, error, status
+):
+    hook = make()
+    db = hook.conn
+    hook.publish()
+    subscribe(db, endpoint_keyring, "https://other.test", tenant="acme")
+    if status != 410:
+        with db.transaction():
+            remove_subscription(db, hook.id, actor="test")
+    hook.answer(status)
+    pass_time(db, 3600)
+    hook.work()
+    track(db)
+    now = hook.value("SELECT fencepost_now()")
+    causes, _ = count_failures_by_cause(db, TimeWindow(now - DAY, now), "acme")
+    assert causes == {(error, status): 1}
+    assert [each.health for each in read_diagnoses_of_tenants(db, ["acme"]).values()] == ["healthy"]
     assert not verify_database(db).broken
 
 
