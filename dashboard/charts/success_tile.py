@@ -13,7 +13,8 @@ from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.window import NOTHING_PICKED
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import UNFINISHED
-from fencepost.health.diagnosis import is_wait_too_long
+from fencepost.health.diagnosis import HealthDiagnosis, is_wait_too_long
+from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.stats.figures import TimeWindow
 from fencepost.stats.outcomes import Outcomes
@@ -64,10 +65,8 @@ def read_success_tile(
     in_period = replace(in_view, since=window.since, until=until)
     open_url = _list_url(replace(in_period, outcome=("open",)))
     unended = [Unended("open", outcomes.open, "still retrying or waiting", open_url)]
-    if period.has_ended:
-        is_in_doubt = outcomes.open > 0
-    else:
-        is_in_doubt = _is_stuck(standing, outcomes) or (is_obstructed and standing.total > 0)
+    is_in_doubt = is_rate_in_doubt(period, outcomes, standing, is_obstructed=is_obstructed)
+    if not period.has_ended:
         if standing.unfinished:
             unended.append(_count_earlier(replace(in_view, until=window.since)))
         if is_in_doubt:
@@ -84,6 +83,29 @@ def read_success_tile(
         counted_until=as_of if is_behind else None,
         explanation=_explain(period.window, window),
     )
+
+
+def is_rate_in_doubt(
+    period: StatisticsPageParams,
+    outcomes: Outcomes,
+    standing: BacklogCounts,
+    *,
+    is_obstructed: bool,
+) -> bool:
+    """Return whether more waits than the usual requests under way."""
+    if period.has_ended:
+        return outcomes.open > 0
+    return _is_stuck(standing, outcomes) or (is_obstructed and standing.total > 0)
+
+
+def is_listed_rate_in_doubt(
+    period: StatisticsPageParams, outcomes: Outcomes, due: int, diagnosis: HealthDiagnosis | None
+) -> bool:
+    """Return the same for a list of tenants, where health stands in for each one's backlog."""
+    if period.has_ended:
+        return outcomes.open > 0
+    is_healthy = diagnosis is not None and diagnosis.health is HealthStatus.HEALTHY
+    return outcomes.open + due > 0 and not is_healthy
 
 
 def _is_stuck(standing: BacklogCounts, outcomes: Outcomes) -> bool:

@@ -10,6 +10,7 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.deliveries import DeliveryCharts
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.charts.retries import read_retry_causes
+from fencepost.dashboard.charts.success_tile import is_rate_in_doubt
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_displayed_group_hashes
@@ -75,6 +76,7 @@ def _read_state(shared: dict[str, Any]) -> dict[str, Any]:
         "activity": tenants.read_health_and_erasure(ctx.conn, tenant, standing),
         "diagnosis": ops.health.read_tenant_health(ctx, [tenant]).get(tenant.id),
         "standing": standing,
+        "replayable": backlog.count_replayable_dead_letters(ctx.conn, tenant.id),
         "actions": actions.buttons_for_tenant(tenant, g.actor),
     }
 
@@ -93,10 +95,14 @@ def _read_activity(shared: dict[str, Any]) -> dict[str, Any]:
     healths = ops.health.read_subscription_health(
         ctx, {row.subscription_id for row in grouped.rows}
     )
+    standing = backlog.read_backlog(ctx.conn, tenant=id_, counts_dead=False)
+    diagnoses = [row.diagnosis for row in shared["table"].rows if row.diagnosis]
+    is_obstructed = any(problem.reason.is_ours for each in diagnoses for problem in each.problems)
     return {
         "charts": charts,
         "explanation": charts.explanation,
         "outcomes": outcomes,
+        "is_in_doubt": is_rate_in_doubt(period, outcomes, standing, is_obstructed=is_obstructed),
         "chart": chart,
         "links": links,
         "failures": charts.list_causes(id_, outcomes.failed) if outcomes.failed else None,

@@ -11,6 +11,7 @@ from sqlalchemy import ColumnElement
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.deliveries import DeliveryCharts
+from fencepost.dashboard.charts.success_tile import is_listed_rate_in_doubt
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.ui.export import csv_download_response
@@ -72,6 +73,7 @@ def index() -> Response:
         streaks=_read_failure_streaks(ids),
         waiting=waiting,
         waiting_cap=waiting_cap,
+        is_rate_in_doubt=is_listed_rate_in_doubt,
         charts=charts,
         paths=charts.draw_small([row.tenant for row in rows if row.outcomes.deliveries]),
         wanted=search_text,

@@ -160,6 +160,12 @@ def read_backlog(
     return cast("BacklogCounts", fetch_one(conn, BacklogCounts, query, params))
 
 
+def count_replayable_dead_letters(conn: Connection[Any], tenant: str) -> int:
+    """Count a tenant's dead letters, without those of removed subscriptions or erased payloads."""
+    params = {"tenant": tenant, "maximum": MAX_ROWS_COUNTED + 1}
+    return cast("int", fetch_value(conn, _SQL.count_replayable_dead_letters, params))
+
+
 def count_or_estimate_backlog(conn: Connection[Any]) -> BacklogCounts:
     """Return the whole backlog, without dead letters. A large one is estimated."""
     backlog = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_BACKLOG_SIZE)

@@ -137,6 +137,20 @@ SELECT least(n.queued + n.paused, %(maximum)s) AS waiting, n.queued, n.paused,
                     (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS paused
              OFFSET 0) n
 
+-- name: count_replayable_dead_letters
+SELECT count(*)
+  FROM (SELECT
+          FROM webhook_subscriptions s
+         CROSS JOIN LATERAL (
+               SELECT FROM webhook_deliveries d
+                WHERE {is_undiscarded_dead_letter} AND d.subscription_id = s.id AND coalesce(d.tenant, '') <> ''
+                  AND coalesce(d.last_error, '') <> 'payload_erased'
+                -- This order matches the index of dead letter groups.
+                ORDER BY coalesce(d.last_error, ''), coalesce(d.last_status, 0)
+                LIMIT %(maximum)s) d
+         WHERE s.tenant = %(tenant)s AND s.removed_at IS NULL
+         LIMIT %(maximum)s) c
+
 -- name: read_percent_to_sample
 SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer
              / greatest(1, pg_relation_size('webhook_deliveries')))::real

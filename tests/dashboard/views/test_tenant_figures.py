@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 
 from fencepost.stats.outcomes import Outcomes, start_of_month
+from fencepost.store.configuration.subscriptions import pause_subscription
 from support.dashboard import matches
 from support.outcomes import add_outcomes
 from support.transitions import roll
@@ -137,7 +138,30 @@ def test_the_causes_are_those_of_the_periods_failures(viewer, records, monkeypat
 def test_no_replay_is_offered_for_a_removed_endpoint(admin, records, post):
     sub = records.subscription(tenant="acme").id
     records.dead(sub, 2)
-    assert 'data-testid="replay-all"' in admin.get("/tenants/acme").text
+    page = admin.get("/tenants/acme").text
+    assert 'data-testid="replay-all"' in page
+    assert "with its 2 dead" in page
     assert post(admin, f"/subscriptions/{sub}/remove").status_code == 303
     for path in ("/tenants/acme", f"/subscriptions/{sub}"):
         assert not re.search(r"Replay\b", admin.get(path).text), path
+    assert 'href="#groups"' not in admin.get("/tenants/acme").text
+    records.dead(records.subscription(tenant="acme").id, 1)
+    assert "with its 1 dead" in admin.get("/tenants/acme").text
+
+
+def test_the_rate_warns_while_deliveries_are_stuck_however_few(viewer, records):
+    def warnings():
+        roll(records.conn)
+        paths = ("/tenants", "/tenants/acme", "/overview?from=-30d&tenant=acme")
+        return ["while deliveries still wait" in viewer.get(path).text for path in paths]
+
+    sub = records.subscription(tenant="acme").id
+    records.subscription("other", tenant="acme")
+    yesterday = records.value("SELECT fencepost_now() - interval '1 day'")
+    add_outcomes(records.conn, [(sub, yesterday, Outcomes(600))])
+    records.deliveries(sub, 5)
+    records.beat()
+    assert warnings() == [False] * 3
+    with records.conn.transaction():
+        pause_subscription(records.conn, sub, reason="moving", actor="test")
+    assert warnings() == [True] * 3
