@@ -202,7 +202,7 @@ class SubscriptionQuery(Window, total=False):
 
     tenant: TenantOrAll
     metadata: Annotated[
-        str | list[str],
+        Many[Annotated[str, Meta(pattern="^[^=]+=.", examples=["crm_id=4711"])]],
         Meta(description="only those whose metadata has this `KEY=VALUE`; several must all match"),
     ]
 

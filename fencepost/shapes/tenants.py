@@ -26,9 +26,7 @@ from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
 
 _LABEL: Final = f"ignored if blank, and cut to {MAX_PORTAL_DISPLAY_NAME_LENGTH} characters"
-_MAX_ENDPOINTS: Final = (
-    "how many endpoints its plan allows; null means `FENCEPOST_TENANT_MAX_ENDPOINTS`"
-)
+_MAX_ENDPOINTS: Final = "how many endpoints its plan allows; null means the installation's limit"
 
 type Address = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})

@@ -33,6 +33,7 @@ VALUES_BY_KIND = {
     "expression": TEXT.filter(str.strip),
     "texts": TEXTS | TEXTS.map(tuple),
     "headers": st.dictionaries(TEXT, TEXT, max_size=3),
+    "map": st.dictionaries(TEXT, TEXT, max_size=3),
     "json": JSON,
     "flag": st.booleans(),
     "number": st.integers(),

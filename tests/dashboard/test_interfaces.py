@@ -245,7 +245,9 @@ ROWS = {
     "audit": "webhook_operator_actions r WHERE r.created_at > %(began)s"
     " AND coalesce(r.target, '') <> ALL (%(unchosen)s) ORDER BY r.id",
 }
-OF_THE_CALL = {"request_id", "address", "moved_in", "written_in", "snapshot", "position", "node"}
+OF_THE_CALL = {
+    "request_id", "address", "moved_in", "written_in", "changed_in", "snapshot", "position", "node",
+}  # fmt: skip
 """Columns that say where and in which transaction something was done."""
 SOURCE_WITH_A_REFUSED_ROW = """
 WITH source AS (

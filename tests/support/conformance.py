@@ -34,7 +34,7 @@ RELATED: Final = frozenset(
         "confirm", "reason",  # must match the draft
         "event_type",  # Schemathesis also tries ids from other responses here
         "tenant",  # may be removed, fixed already, or a "*" taken from another response
-        "ref",  # names must differ
+        "ref", "metadata",  # names must differ
         "ids",  # exactly one of ids, code and all
         "user",  # user_name needs it
         "recipient",  # stricter than the format

@@ -174,7 +174,8 @@ def assert_nothing_internal(page: str, *hidden: str) -> None:
 # Reading figures from pages
 
 _TILE = re.compile(
-    r'data-testid="tile-([a-z-]+)">.*?<a (?:class="value" )?href="([^"]*)">(.*?)</a>', re.DOTALL
+    r'data-testid="tile-([a-z-]+)">(?:(?!"tile-).)*?<a (?:class="value" )?href="([^"]*)">(.*?)</a>',
+    re.DOTALL,
 )
 
 

@@ -67,9 +67,11 @@ def drop_installed_objects(
         if not is_forced:
             conn.execute(_SQL.lock_tables_against_writes)
             require_installation_unused(conn, schema)
+        for one in filter(_takes_rows, objects):
+            conn.execute(f"DROP FUNCTION {one.address}".encode())
+        others = [one for one in objects if not (one.is_identity or _takes_rows(one))]
         for kind in OBJECT_KIND_DROP_ORDER:
-            addresses = [one.address for one in objects if one.kind == kind and not one.is_identity]
-            if addresses:
+            if addresses := [one.address for one in others if one.kind == kind]:
                 conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())
         without_roles.unmark(conn, schema)
 
@@ -80,6 +82,11 @@ def drop_installed_objects(
         raise ConflictError(
             f"nothing was dropped, because your own objects need Fencepost's: {dependents}"
         ) from error
+
+
+def _takes_rows(one: SchemaObject) -> bool:
+    """Return whether it is a function that needs one of our tables as an argument's type."""
+    return one.kind == "FUNCTION" and "webhook_" in one.address.partition("(")[2]
 
 
 def drop_schemas_and_roles(conn: Connection[Any], schema: str, roles: Roles | None) -> list[str]:

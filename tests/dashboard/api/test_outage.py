@@ -123,6 +123,7 @@ def every_request() -> list[tuple[str, str, dict[str, Any]]]:
         ("PATCH", "/event-types/a.b", {"json": {}}),
         ("DELETE", "/event-types/a.b", {}),
         ("GET", "/tenants", {}),
+        ("GET", "/reports/tenants", {}),
         ("POST", "/tenants", {"json": {"tenant": "acme"}}),
         ("GET", "/tenants/acme", {}),
         ("PATCH", "/tenants/acme", {"json": {"max_in_flight": 1}}),

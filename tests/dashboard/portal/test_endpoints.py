@@ -76,7 +76,7 @@ def test_portal_form_neither_sets_nor_resets_operator_only_fields(customer, reco
     assert URL in read(customer.get(f"{HOME}/{old.id}/edit"))
     form = {"url": URL, "name": "new", "picked": "invoice.paid", "max_in_flight": "99"}
     assert customer.post(f"{HOME}/{old.id}/update", data=form).status_code == 303
-    expected = replace(old, name="new", event_types=("invoice.paid",))
+    expected = replace(old, name="new", event_types=("invoice.paid",), version=2)
     assert subscriptions.get_subscription(records.conn, old.id) == expected
     read(customer.post(HOME, data=form | {"name": "second"}), 201)
     assert (

@@ -120,7 +120,7 @@ def test_editing_keeps_every_option_and_shows_no_secret(user, sub, stored):
     assert not re.search("(header|client|url)-secret|PRIVATE KEY|whsk_", "".join(pages))
     assert len(Form(pages[1]).opened) == 6
     user.submit(sub, name="renamed")
-    assert stored(sub) == (replace(before, name="renamed"), secrets)
+    assert stored(sub) == (replace(before, name="renamed", version=before.version + 1), secrets)
     user.submit(sub, scope="other", headers="X-Api-Key: ••••\r\n\r\nX-New: a: b")
     _, after = stored(sub)
     assert after.oauth2 == replace(secrets.oauth2, scope="other")
