@@ -67,10 +67,12 @@ class Tiles:
     @property
     def explanation(self) -> str:
         """How the period and the earlier one differ from what was asked for, if they do."""
-        sentences = [self.period.explanation, self.success.explanation]
-        if self.period.kept is not self.period:
+        if self.period.kept is self.period:
+            sentences = [self.period.explanation, self.success.explanation]
+        else:
             at = presentation.format_time_to_minute(start_of_kept_figures(self.period.window))
-            sentences.append(f"Figures other than the success rate are not known before {at}.")
+            others = f"Figures other than the success rate are not known before {at}."
+            sentences = [self.success.explanation, others]
         if self.before.metrics:
             sentences.append(self.comparison_period.explanation)
         return " ".join(filter(None, sentences))

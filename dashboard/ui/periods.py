@@ -104,7 +104,7 @@ class StatisticsPageParams:
     @property
     def explanation_of_figures(self) -> str:
         """The ``explanation`` for figures that are not kept as long as the outcomes."""
-        return f"{explain_what_is_kept(self.window)} {self.explanation}".strip()
+        return explain_what_is_kept(self.window) or self.explanation
 
     def explain_no_deliveries(self) -> str:
         """Return why the list of ``filter_of_list`` is empty."""
