@@ -69,6 +69,8 @@ def open_list(page, url):
         return Opened(text.count('data-testid="line"'), Counter(), "Older events" not in text)
     summary = text.partition('data-testid="list-count"')[2].partition("</span>")[0]
     count = re.search(r"([\d,]+) (?:match|deliver(?:y|ies)\.)", summary)
+    if "unsent=1" in url:
+        count = re.search(r"([\d,]+) events? here", summary)
     figure = re.search(r"([\d,]+) [a-z ]+ in [\d,]+ deliver", summary)
     words = re.findall(r'<td class="outcome two"> ?<span> ?([^<]+?) ?<', text)
     called = Counter(html.unescape(each).lower() for each in words)
