@@ -173,7 +173,8 @@ def test_a_comparison_blames_no_customer_who_has_improved(viewer, records, sub):
 
 
 @pytest.mark.slow
-def test_the_second_day_of_an_outage_is_worse_than_its_first(viewer, records, sub):
+@pytest.mark.usefixtures("sub")
+def test_the_second_day_of_an_outage_is_worse_than_its_first(viewer, records):
     stop_time(records.conn, NOW - 100 * DAY)
     down = records.subscription("erp", tenant="globex").id
     for ago in (30 * HOUR, 6 * HOUR):
