@@ -101,8 +101,7 @@ def _read_rises_in_failures(comparison: Comparison, tenant: str | None) -> Count
     earlier = read_outcomes_by_subscription(ctx.conn, before, ids, tenant=tenant)
     rises = Counter[UUID]()
     for id_, each in read_outcomes_by_subscription(ctx.conn, now, ids, tenant=tenant).items():
-        ended = each.arrived + each.failed
-        rises[id_] = _count_shortfall(each.arrived, ended, earlier[id_].success_rate)
+        rises[id_] = _count_shortfall(each.arrived, each.ended, earlier[id_].success_rate)
     return rises
 
 

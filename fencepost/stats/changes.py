@@ -27,11 +27,6 @@ class PeriodFigures(NamedTuple):
     metrics: DeliveryMetrics | None = None
     outcomes: Outcomes | None = None
 
-    @property
-    def ended(self) -> int:
-        """The number of its deliveries that are known to have ended."""
-        return self.outcomes.arrived + self.outcomes.failed if self.outcomes else 0
-
 
 class Change(NamedTuple):
     """A figure that got worse."""
@@ -58,8 +53,7 @@ class Comparison:
         """Yield what got worse, the gravest first."""
         now, before = self.now.outcomes, self.before.outcomes
         if now and before:
-            ended = self.now.ended
-            yield from _fall_of_rate("success", before.success_rate, now.success_rate, ended)
+            yield from _fall_of_rate("success", before.success_rate, now.success_rate, now.ended)
         if self.now.metrics and self.before.metrics:
             for each in self._find_worse_metrics(self.now.metrics, self.before.metrics):
                 if self.has_comparable_counts or each.kind not in _KINDS_OF_COUNTS:

@@ -44,15 +44,19 @@ class Outcomes:
         )
 
     @property
+    def ended(self) -> int:
+        """Those that the success rate is of."""
+        return self.arrived + self.failed
+
+    @property
     def deliveries(self) -> int:
         """All that are counted."""
-        return self.arrived + self.failed + self.open
+        return self.ended + self.open
 
     @property
     def success_rate(self) -> float | None:
         """The share of the ended deliveries that arrived, from 0 to 1, or None if none ended."""
-        ended = self.arrived + self.failed
-        return self.arrived / ended if ended else None
+        return self.arrived / self.ended if self.ended else None
 
     @property
     def success_percent(self) -> float | None:
