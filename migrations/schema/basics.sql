@@ -10,8 +10,8 @@ GRANT USAGE ON SCHEMA public TO fencepost_tenant;
 
 -- The schema's revision. Workers and dashboards that need a revision below serves_from do not work on it.
 CREATE TABLE fencepost_schema_version (
-    version_num character varying(32) DEFAULT '0145'::character varying NOT NULL,
-    serves_from character varying(32) DEFAULT '0145'::character varying NOT NULL
+    version_num character varying(32) DEFAULT '0150'::character varying NOT NULL,
+    serves_from character varying(32) DEFAULT '0150'::character varying NOT NULL
 );
 ALTER TABLE ONLY fencepost_schema_version
     ADD CONSTRAINT fencepost_schema_version_pkc PRIMARY KEY (version_num);

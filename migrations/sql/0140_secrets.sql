@@ -1,4 +1,4 @@
--- These functions serve this revision and 0145_secrets.sql, which drops them.
+-- These functions serve this revision and 0150_secrets.sql, which drops them.
 -- Masking a masked URL again needs no key. The words are those of fencepost/text.py in 0.9.0.
 CREATE OR REPLACE FUNCTION webhook_mask_path(url text) RETURNS text
 LANGUAGE sql IMMUTABLE AS $$

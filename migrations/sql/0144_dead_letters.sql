@@ -1,4 +1,4 @@
--- 0145 gives this its body. That step cannot lock deliveries: it holds subscriptions, for which workers wait with theirs.
+-- 0150 gives this its body. That step cannot lock deliveries: it holds subscriptions, for which workers wait with theirs.
 CREATE FUNCTION webhook_tell_of_dead_letter() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NULL; END $$;
 
 -- Only a statement that sets dead_at evaluates the condition, which claims and plain successes do not.

@@ -10,5 +10,5 @@ down_revision = "0141"
 
 
 def upgrade() -> None:
-    """Workers of 0.8.0 leave the new columns alone. 0144 and 0145 fill them."""
+    """Workers of 0.8.0 leave the new columns alone. 0144 and 0150 fill them."""
     execute_sql("0142_replays.sql")

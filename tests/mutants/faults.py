@@ -52,7 +52,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the application does not hear of a new name",
-        "migrations/sql/0145_app_events.sql",
+        "migrations/sql/0150_app_events.sql",
         "'{changed_in, ",
         "'{name, changed_in, ",
         (_TWO_MONTHS,),
@@ -66,7 +66,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a shared commit accepts a revoked token",
-        "migrations/sql/0145_functions.sql",
+        "migrations/sql/0150_publishing.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
         ("tests/dashboard/api/test_fast_path.py",),
@@ -74,7 +74,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0145_functions.sql",
+            "migrations/sql/0150_fan_out.sql",
             condition,
             "true",
             ("tests/worker/sending/fanout/test_direct_leases.py",),
@@ -88,7 +88,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
-        "migrations/sql/0145_functions.sql",
+        "migrations/sql/0150_fan_out.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
         ("tests/worker/sending/fanout/test_between_read_and_write.py",),
@@ -699,7 +699,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out leases a discarded event",
-        "migrations/sql/0145_functions.sql",
+        "migrations/sql/0150_fan_out.sql",
         "slots := 0;",
         "NULL;",
         ("tests/worker/outages/test_unsent_discards.py",),

@@ -15,4 +15,4 @@ ALTER TABLE webhook_sessions RENAME token_hash TO credential_hash;
 ALTER TABLE webhook_tenant_sessions RENAME token_hash TO credential_hash;
 ALTER TABLE webhook_login_links RENAME token_hash TO credential_hash;
 
-UPDATE fencepost_schema_version SET serves_from = '0145';
+UPDATE fencepost_schema_version SET serves_from = '0150';
