@@ -23,19 +23,21 @@ from typing import Any
 from fencepost.bench import lifetime, outage
 from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
+from fencepost.bench.limits import run_limit_benchmarks
 from fencepost.bench.machine import describe_machine
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.payloads import read_payloads
 from fencepost.bench.plan import (
     AGED_DATABASE_EVENT_COUNT,
     API_BENCHMARKS,
+    LIMIT_BENCHMARKS,
     TENANT_TRAFFIC_BENCHMARKS,
     BenchmarkName,
     BenchmarkPlan,
 )
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.relay import run_relay_benchmark
-from fencepost.bench.results import PublishBenchmarkResults
+from fencepost.bench.results import PublishBenchmarkResults, cpu_multiples
 from fencepost.bench.stages import STAGES
 from fencepost.bench.traffic import run_tenant_traffic_benchmarks
 from fencepost.bench.transaction import measure_transactional_publish
@@ -51,6 +53,7 @@ PARTS = (
     "overload",
     *TENANT_TRAFFIC_BENCHMARKS,
     *DRAINS,
+    "limits",
     "published",
     "steady",
     *API_BENCHMARKS,
@@ -113,6 +116,16 @@ ROWS = (
     ("long-tail", "worker_mb", "… memory of a worker, MB"),
     ("drain", "rate", "Backlog to 100 endpoints, deliveries/s"),
     ("one-endpoint", "rate", "Backlog to one endpoint, deliveries/s"),
+    ("limits", "unlimited cpu", "One subscription's backlog, CPU per delivery, ms"),
+    *(
+        ("limits", f"{part} {name}", label)
+        for part, how in (("ordered", "In order"), ("limited", "With four open requests"))
+        for name, label in (
+            ("rate", f"{how}, deliveries/s"),
+            ("cpu", "… CPU per delivery, ms"),
+            ("multiple", "… as a multiple of the CPU without a limit"),
+        )
+    ),
     ("published", "rate", "Published in batches and delivered, per s"),
     ("steady", "p50", "Wait for a worker at {rate:g} events/s, p50 ms"),
     ("steady", "p99", "Wait for a worker at {rate:g} events/s, p99 ms"),
@@ -173,6 +186,23 @@ def publish_by_http(python: str, part: BenchmarkName, args: argparse.Namespace) 
         )[part]
         db.run_fencepost_cli("verify", "--all")
     return figures_of(results)
+
+
+def send_under_limits(python: str, args: argparse.Namespace) -> Figures:
+    """Empty backlogs with and without limits, and verify the data."""
+    plan = BenchmarkPlan(
+        parts=LIMIT_BENCHMARKS,
+        workers=args.workers,
+        seconds=args.seconds,
+        deliveries=args.deliveries,
+    )
+    with (
+        temporary_database(plan, say=log, python=python) as db,
+        running_receivers(plan, db.folder) as receivers,
+    ):
+        runs = run_limit_benchmarks(db, plan, receivers)
+        db.run_fencepost_cli("verify", "--all")
+    return figures_of_runs(runs, "")
 
 
 def publish_in_transactions(python: str, args: argparse.Namespace) -> Figures:
@@ -244,7 +274,7 @@ def figures_of_runs(runs: Mapping[str, PublishBenchmarkResults], prefix: str) ->
         f"{run.removeprefix(prefix)} {name}": value
         for run, results in runs.items()
         for name, value in figures_of(results).items()
-    }
+    } | {f"{run} multiple": multiple for run, multiple in cpu_multiples(runs).items()}
 
 
 def figures_of(results: PublishBenchmarkResults) -> Figures:
@@ -276,6 +306,7 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
         return outage.measure_outage(OUTAGES[part], plan, say=log, python=python)
     runs = {
         "transaction": publish_in_transactions,
+        "limits": send_under_limits,
         "overload": overload,
         "relay": relay,
         "lifetime": run_lifetime,

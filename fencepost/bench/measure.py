@@ -19,6 +19,7 @@ from fencepost.bench.database import (
     running_workers,
     temporary_database,
 )
+from fencepost.bench.limits import run_limit_benchmarks
 from fencepost.bench.load import running_producer
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.plan import DEFAULT_BENCHMARKS, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
@@ -82,9 +83,9 @@ def _run_parts(
         began = read_database_time(conn)
         drained, published, steady, peak_rss_mb = run.run_default_benchmarks()
         one_endpoint = run.measure_one_endpoint_drain() if "one-endpoint" in plan.parts else None
-        call_results = run_api_benchmarks(db, plan, receivers) | run_tenant_traffic_benchmarks(
-            db, plan
-        )
+        call_results = run_limit_benchmarks(db, plan, receivers)
+        call_results |= run_api_benchmarks(db, plan, receivers)
+        call_results |= run_tenant_traffic_benchmarks(db, plan)
         overload = measure_overload(db, plan) if "overload" in plan.parts else None
         relayed = None
         if "relay" in plan.parts:

@@ -51,7 +51,7 @@ class DrainBenchmarkResults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublishBenchmarkResults:
-    """Results of a part that publishes one event per HTTP call or transaction."""
+    """Results of a part that publishes events, most often one per HTTP call or transaction."""
 
     events: int
     # Events per second, from the first publish until the last webhook arrives or, if no
@@ -65,6 +65,20 @@ class PublishBenchmarkResults:
     worker_mb: float | None = None  # peak RSS of the largest worker
     connections_per_1000: float | None = None  # new connections at the receivers, per 1,000 events
     wal_kb: float | None = None  # WAL written per event, including the application's own row
+
+
+BASELINE_BY_PART: Final = {"ordered": "unlimited", "limited": "unlimited"}
+"""The parts whose CPU is also given as a multiple of another's."""
+
+
+def cpu_multiples(results: Mapping[str, PublishBenchmarkResults]) -> dict[str, float]:
+    """Return how many times the CPU of its baseline each such part took for an event."""
+    cpu = {part: sum(each.cpu_seconds_per_1000.values()) for part, each in results.items()}
+    return {
+        part: cpu[part] / cpu[baseline]
+        for part, baseline in BASELINE_BY_PART.items()
+        if part in cpu and cpu[baseline]
+    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,6 +203,7 @@ class BenchmarkResults:
                 part: asdict(result) | {"cpu_seconds_per_1000": result.cpu_seconds_per_1000}
                 for part, result in self.cpu_results_by_benchmark.items()
             },
+            "cpu_multiples": cpu_multiples(self.called),
             "producers": self.producers and asdict(self.producers),
             "relay": self.relayed and asdict(self.relayed),
             "overload": self.overload and asdict(self.overload),

@@ -23,6 +23,7 @@ from fencepost.bench.plan import (
     BenchmarkPlan,
 )
 from fencepost.bench.results import (
+    BASELINE_BY_PART,
     BenchmarkResults,
     DrainBenchmarkResults,
     LatencyPercentiles,
@@ -30,6 +31,7 @@ from fencepost.bench.results import (
     PublishBenchmarkResults,
     PublishMethodResults,
     RelayResults,
+    cpu_multiples,
 )
 from fencepost.bench.stages import STAGES
 from fencepost.cli.root import CommandWithExamples
@@ -77,7 +79,8 @@ _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
     "--deliveries",
     type=click.IntRange(1),
     help="Deliveries in the backlogs of `drain`, `overload` and `relay`; `published` uses half as"
-    " many. Default: about ten seconds of work, and 20,000 events in `outage`."
+    " many. Default: about ten seconds of work, 10,000 in `ordered` and `limited`,"
+    " and 20,000 events in `outage`."
     " In `lifetime`, the events of a round: 10,000, or --rate times --seconds.",
 )
 @click.option(
@@ -196,7 +199,8 @@ def bench_command(
 
     Three parts run by default: `drain` empties a backlog, `published` publishes and delivers at
     full speed, and `steady` measures the queue wait at a fixed rate. `one-endpoint` empties the
-    backlog of a single subscription.
+    backlog of a single subscription. `ordered` does so in order and `limited` with four open
+    requests, each for --seconds at most, and both compare their CPU with no limit.
 
     More parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
     to none, and `latency` at a fixed rate, timing each event from the call to the receiver.
@@ -369,6 +373,8 @@ def _print_results(figures: BenchmarkResults) -> None:
     facts: dict[str, str | None] = {}
     for part, part_results in figures.cpu_results_by_benchmark.items():
         facts |= _format_throughput_results(part, part_results, limit_note)
+    for part, multiple in cpu_multiples(figures.called).items():
+        facts[f"{part}, beside {BASELINE_BY_PART[part]}"] = f"{multiple:.1f} times the CPU"
     if figures.producers:
         facts |= _format_producer_results(figures.producers)
     if figures.relayed:
