@@ -71,15 +71,6 @@ class ErrorClass(StrEnum):
     TOKEN_UNAVAILABLE = "token_unavailable"  # noqa: S105
     SCHEMA_MISMATCH = "schema_mismatch"
 
-    @property
-    def stored_error_class(self) -> ErrorClass:
-        """The value that is stored in ``last_error``.
-
-        TOKEN_UNAVAILABLE is stored as HTTP_5XX, like the rows that exist: with two forms, a group
-        of dead letters would be counted as two. The SQL function ``webhook_error`` reverses this.
-        """
-        return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
-
 
 class FailureSubcategory(StrEnum):
     """A finer category than ``ErrorClass``, which decides how much of a failure a tenant sees.

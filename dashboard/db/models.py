@@ -26,7 +26,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
 
 from fencepost import models
 from fencepost.deliveries.states import UNDER_LEASE, WAITING, State
@@ -135,9 +135,8 @@ class Delivery(OrmModelBase):
     worker_id: Mapped[str | None]
     fencing_token: Mapped[int]
     lease_expires_at: Mapped[datetime | None]
-    last_status: Mapped[int | None] = mapped_column()
-    stored_error: Mapped[str | None] = mapped_column("last_error")
-    last_error: Mapped[str | None] = column_property(func.webhook_error(stored_error, last_status))
+    last_status: Mapped[int | None]
+    last_error: Mapped[str | None]
     dead_reason: Mapped[str | None]
     dead_at: Mapped[datetime | None]
     discarded_at: Mapped[datetime | None]

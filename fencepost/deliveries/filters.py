@@ -161,27 +161,6 @@ class DeliveryFilter:
         internal_fields = {"ref_hash": hashes, "as_sent": as_sent}
         return self.to_params() | {name: texts for name, texts in internal_fields.items() if texts}
 
-    @property
-    def stored_error_classes(self) -> tuple[ErrorClass, ...]:
-        """The values of the column ``last_error`` that match this filter's error classes.
-
-        Each error's own name is included too, so that a later release can store that name instead.
-        """
-        stored = [error.stored_error_class for error in self.err]
-        return tuple(dict.fromkeys([*stored, *self.err]))
-
-    @property
-    def must_5xx_have_status(self) -> bool | None:
-        """Whether matching ``http_5xx`` rows must have an HTTP status, or None if either will do.
-
-        ``token_unavailable`` is stored as ``http_5xx`` without a status.
-        """
-        wants_5xx = ErrorClass.HTTP_5XX in self.err
-        wants_token_error = ErrorClass.TOKEN_UNAVAILABLE in self.err
-        if wants_5xx == wants_token_error or (wants_5xx and self.code):
-            return None
-        return wants_5xx
-
     def describe(self) -> str:
         """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""
         parts = [f"{name} {' or '.join(values)}" for name, values in self.to_params().items()]

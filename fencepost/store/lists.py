@@ -141,18 +141,10 @@ def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWi
         is_failure = all(code.low > MAX_SUCCESS_STATUS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.has_error), {}
-    if can_use_dlq_index and len(scope.stored_error_classes) == 1:
-        yield sql.SQL(_SQL.dlq_error_condition), {"f_err": str(scope.stored_error_classes[0])}
+    if can_use_dlq_index and len(scope.err) == 1:
+        yield sql.SQL(_SQL.dlq_error_condition), {"f_err": str(scope.err[0])}
     elif scope.err:
-        yield (
-            sql.SQL(_SQL.errors_condition),
-            {"f_err": [str(item) for item in scope.stored_error_classes]},
-        )
-    if scope.must_5xx_have_status is not None:
-        yield (
-            sql.SQL(_SQL.http_5xx_or_token_error_condition),
-            {"f_answered": scope.must_5xx_have_status},
-        )
+        yield sql.SQL(_SQL.errors_condition), {"f_err": [str(item) for item in scope.err]}
     if scope.failed_with and not scope.retry_causes:
         failure = _is_one_of_failures(scope.failed_with)
         yield sql.SQL(_SQL.failed_with_condition).format(failure=failure), {}

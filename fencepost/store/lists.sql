@@ -92,10 +92,6 @@ coalesce(d.last_error, '') = %(f_err)s
 -- name: errors_condition
 d.last_error = ANY (%(f_err)s)
 
--- name: http_5xx_or_token_error_condition
--- The error token_unavailable is stored as http_5xx without a status, so the status tells the two errors apart.
-(d.last_error <> 'http_5xx' OR CASE WHEN %(f_answered)s THEN d.last_status IS NOT NULL ELSE d.last_status IS NULL END)
-
 -- name: failed_with_condition
 {is_not_first_attempt_success}
 AND (SELECT true FROM webhook_delivery_attempts e WHERE e.delivery_id = d.id AND ({failure}) LIMIT 1) IS TRUE

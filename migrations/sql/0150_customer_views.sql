@@ -26,7 +26,7 @@ BEGIN
             ('webhook_discards', format(is_not_older, 'created_at'), NULL),
             ('webhook_incidents', format(is_not_older, 'began_at'), NULL),
             ('webhook_mail', format(is_not_older, 'created_at'), NULL),
-            ('webhook_tenant_tokens', format(is_not_older, 'created_at'), NULL),
+            ('webhook_api_tokens', format(is_not_older, 'created_at'), NULL),
             ('webhook_operator_actions', format(is_not_older, 'created_at'), NULL),
             ('webhook_bodies', is_not_withheld, NULL),
             ('webhook_references', is_not_withheld, NULL),

@@ -162,15 +162,15 @@ DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
     old uuid[];
 BEGIN
-    old := ARRAY(SELECT k.id FROM webhook_tenant_tokens k
+    old := ARRAY(SELECT k.id FROM webhook_api_tokens k
                   WHERE k.id > coalesce(after_id, '00000000-0000-0000-0000-000000000000')
                     AND k.id < fencepost_uuid7_floor(border)
                   ORDER BY k.id LIMIT most);
     -- A token stays while one that it made does: after a leak, its descendants are found through it.
-    DELETE FROM webhook_tenant_tokens WHERE id = ANY (ARRAY(
-        SELECT k.id FROM webhook_tenant_tokens k
-         WHERE k.id = ANY (old) AND least(k.expires_at, k.revoked_at) < border
-           AND (SELECT true FROM webhook_tenant_tokens c
+    DELETE FROM webhook_api_tokens WHERE id = ANY (ARRAY(
+        SELECT k.id FROM webhook_api_tokens k
+         WHERE k.id = ANY (old) AND k.tenant IS NOT NULL AND least(k.expires_at, k.revoked_at) < border
+           AND (SELECT true FROM webhook_api_tokens c
                  WHERE c.tenant = k.tenant AND c.parent_id = k.id
                    AND c.id BETWEEN fencepost_uuid7_floor(k.created_at - interval '1 minute')
                                 AND fencepost_uuid7_floor(least(k.expires_at, k.revoked_at) + interval '1 minute')

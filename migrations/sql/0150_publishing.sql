@@ -33,10 +33,6 @@ BEGIN
             checked := token_ids[n];
             SELECT k.revoked_at IS NULL AND coalesce(k.expires_at > moment, true), k.tenant INTO is_allowed, checked_tenant
               FROM webhook_api_tokens k WHERE k.id = checked;
-            IF NOT FOUND THEN
-                SELECT k.revoked_at IS NULL AND coalesce(k.expires_at > moment, true), k.tenant INTO is_allowed, checked_tenant
-                  FROM webhook_tenant_tokens k WHERE k.id = checked;
-            END IF;
         END IF;
         CONTINUE WHEN is_allowed IS NOT TRUE
                    OR checked_tenant IS NOT NULL AND tenants[n] IS DISTINCT FROM checked_tenant

@@ -19,4 +19,4 @@ DROP FUNCTION webhook_mask_path;
 
 -- These four scopes made portal links, which grant more than they do. The right stays, under its own name.
 UPDATE webhook_api_tokens SET scopes = scopes || '{portal-links}'
- WHERE role = 'admin' AND scopes @> '{tenants,deliveries,replays,subscriptions}' AND 'portal-links' <> ALL (scopes);
+ WHERE tenant IS NULL AND role = 'admin' AND scopes @> '{tenants,deliveries,replays,subscriptions}' AND 'portal-links' <> ALL (scopes);

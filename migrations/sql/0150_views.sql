@@ -23,7 +23,7 @@ BEGIN
         SELECT string_agg(
                    CASE concat(replaced.name, '.', a.attname)
                        WHEN 'webhook_tenants.paused_reason' THEN
-                           $sql$CASE WHEN paused_reason = told_reason THEN told_reason
+                           $sql$CASE WHEN NOT is_reason_hidden THEN paused_reason
                                      WHEN paused_reason IS NOT NULL THEN 'paused by an operator' END AS paused_reason$sql$
                        WHEN 'webhook_tenants.portal_contacts' THEN $sql$'{}'::jsonb AS portal_contacts$sql$
                        ELSE quote_ident(a.attname) END,
@@ -49,5 +49,14 @@ BEGIN
     END LOOP;
 END $$;
 
+-- Which bulk actions met a row, and PostgreSQL's message, are the operator's business.
+DO $$ BEGIN
+    EXECUTE format($view$
+        CREATE OR REPLACE VIEW webhook_refused_rows AS
+        SELECT step, id, ''::text AS error, since, refused_at, retry_at, '{}'::uuid[] AS bulk_ids, is_locked
+          FROM %I.webhook_refused_rows r
+         WHERE (SELECT true FROM webhook_deliveries d WHERE d.id = r.id) OR (SELECT true FROM webhook_events e WHERE e.id = r.id)
+        $view$, (current_schemas(false))[2]);
+END $$;
+
 ALTER VIEW webhook_api_tokens RENAME secret_hash TO credential_hash;
-ALTER VIEW webhook_tenant_tokens RENAME secret_hash TO credential_hash;

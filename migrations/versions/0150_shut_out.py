@@ -14,9 +14,12 @@ def upgrade() -> None:
     """Rows and functions come first, because changing them blocks no publisher."""
     execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0150_retry_statuses.sql")
+    execute_sql("0150_errors.sql")
     execute_sql("0150_fan_out.sql")
     execute_sql("0150_publishing.sql")
     execute_sql("0150_functions.sql", "0150_fleet.sql", "0150_transactions.sql")
+    execute_in_views("0150_token_views.sql")
+    execute_sql("0150_tokens.sql", "0150_reasons.sql")
     execute_in_views("0150_views.sql")
     execute_sql("0150_shut_out.sql")
     execute_sql().execute(state_lists())

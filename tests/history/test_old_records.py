@@ -118,19 +118,20 @@ def test_unfinished_replay_is_kept(records, prune):
     assert column(records, "state", "replays") == ["RUNNING"]
 
 
-def test_revoked_token_is_deleted_unless_it_has_a_child(records, prune):
+def test_revoked_token_of_a_tenant_is_deleted_unless_it_has_a_child(records, prune):
     for _ in range(3):
         records.token(tenant="acme")
-    _, parent, child = column(records, "id", "tenant_tokens")
-    records.conn.execute("UPDATE webhook_tenant_tokens SET revoked_at = fencepost_now()")
+    records.token()
+    _, parent, child, unbound = column(records, "id", "api_tokens")
+    records.conn.execute("UPDATE webhook_api_tokens SET revoked_at = fencepost_now()")
     records.conn.execute(
-        "UPDATE webhook_tenant_tokens SET revoked_at = NULL, expires_at = NULL, parent_id = %s"
+        "UPDATE webhook_api_tokens SET revoked_at = NULL, expires_at = NULL, parent_id = %s"
         " WHERE id = %s",
         (parent, child),
     )
     pass_time(records.conn, 31 * DAY)
     prune()
-    assert column(records, "id", "tenant_tokens") == [parent, child]
+    assert column(records, "id", "api_tokens") == [parent, child, unbound]
 
 
 @pytest.mark.parametrize(

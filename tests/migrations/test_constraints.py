@@ -109,17 +109,6 @@ REFUSED: Final = [
         "INSERT INTO webhook_api_tokens (id, name, credential_hash, role, scopes)"
         " VALUES (gen_random_uuid(), 'a', '', 'viewer', '{}')",
     ),
-    *(
-        Refused(
-            constraint,
-            "INSERT INTO webhook_tenant_tokens (id, name, credential_hash, tenant, role, scopes)"
-            f" VALUES (gen_random_uuid(), 'a', '', 'a', {values})",
-        )
-        for constraint, values in (
-            ("webhook_api_tokens_role_check", "'x', NULL"),
-            ("scopes_name_something", "'viewer', '{}'"),
-        )
-    ),
     Refused(
         "webhook_operator_actions_outcome_check",
         "INSERT INTO webhook_operator_actions (actor, action, target, outcome)"
@@ -165,9 +154,9 @@ REFUSED: Final = [
     ),
     Refused("clear_or_sealed", "INSERT INTO webhook_references VALUES (gen_random_uuid())"),
     Refused(
-        "token_is_unbound",
-        "INSERT INTO webhook_api_tokens (id, name, credential_hash, role, tenant)"
-        " VALUES (gen_random_uuid(), 'n', '', 'admin', 'a')",
+        "customer_has_tenant",
+        "INSERT INTO webhook_api_tokens (id, name, credential_hash, role)"
+        " VALUES (gen_random_uuid(), 'n', '', 'customer')",
     ),
     Refused(
         "role_known",

@@ -2,7 +2,9 @@
 
 import psycopg
 import pytest
+from alembic import command
 
+from fencepost.store.connections import confine_to_tenant
 from fencepost.store.installation import environment
 from fencepost.store.publishing import compression
 from fencepost.store.schema import migrate
@@ -121,3 +123,45 @@ def test_the_migration_keeps_what_other_roles_were_granted(restored):
         migrate(url)
         assert run(url, rights) == before
         conn.execute("EXECUTE earlier")
+
+
+def test_token_failures_get_their_name_and_a_drafted_replay_still_selects_them(
+    restored, api, monkeypatch
+):
+    url = restored(PREVIOUS)
+    fail_for_token = """
+        UPDATE webhook_deliveries SET last_error = 'http_5xx', last_status = NULL
+         WHERE id = (SELECT id FROM webhook_deliveries
+                      WHERE dead_at IS NOT NULL AND last_status IS NOT NULL ORDER BY id LIMIT 1)
+        RETURNING id::text
+    """
+    set_client = "UPDATE webhook_subscriptions SET oauth2 = %s, oauth2_sealed = %s WHERE id = %s"
+    old_filter = '{"state": ["dlq"], "err": ["http_5xx"], "code": ["none"]}'
+    run(url, "UPDATE webhook_replays SET filter = %s WHERE finished_at IS NULL", old_filter)
+    (before,) = run(url, fail_for_token)
+    with monkeypatch.context() as patch:
+        upgrade = command.upgrade
+        patch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0148"))
+        migrate(url)
+    (meanwhile,) = run(url, fail_for_token)
+    (sub,) = run(url, "SELECT subscription_id FROM webhook_deliveries WHERE id = %s", meanwhile)
+    run(url, set_client, "{}", b"", sub)
+    migrate(url)
+    run(url, set_client, None, None, sub)
+
+    stored = run(url, "SELECT filter FROM webhook_replays WHERE finished_at IS NULL")[0]
+    for query in ({"err": "token_unavailable"}, stored):
+        found = api(PREVIOUS, url, "admin").get("/api/v1/deliveries", query_string=query).json
+        assert {row["id"] for row in found["data"]} == {before, meanwhile}
+
+
+@pytest.mark.parametrize(
+    ("told", "shown"), [("unpaid", "unpaid"), ("earlier", "paused by an operator")]
+)
+def test_a_tenant_sees_no_reason_for_its_pause_that_was_hidden(restored, told, shown):
+    url = restored(PREVIOUS)
+    run(url, "UPDATE webhook_tenants SET paused_reason = 'unpaid', told_reason = %s", told)
+    migrate(url)
+    with psycopg.connect(url) as conn:
+        confine_to_tenant(conn, "acme")
+        assert conn.execute("SELECT paused_reason FROM webhook_tenants").fetchall() == [(shown,)]

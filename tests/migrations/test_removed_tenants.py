@@ -58,5 +58,5 @@ def test_an_upgrade_erases_the_people_of_a_removed_tenant_alone(restored, has_su
         if has_successor:
             with conn.transaction():
                 confine_to_tenant(conn, "acme")
-                for view in ("events", "deliveries", "subscriptions", "tenant_tokens"):
+                for view in ("events", "deliveries", "subscriptions", "api_tokens"):
                     assert not conn.execute(f"SELECT FROM webhook_{view}").rowcount, view

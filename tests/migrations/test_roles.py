@@ -85,7 +85,6 @@ SECRETS = {
     "webhook_sessions",
     "webhook_login_links",
     "webhook_api_tokens",
-    "webhook_tenant_tokens",
     "webhook_tenant_sessions",
     "webhook_login_failures",
     "webhook_responses",

@@ -165,7 +165,7 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_events_sources": ("tests/relay/test_erasure.py",),
     "webhook_tenants_sources": ("tests/relay/test_erasure.py",),
     "webhook_tenant_outbox_erasures": _TENANTS,
-    "webhook_tenant_tokens_admit": _TENANTS,
+    "webhook_api_tokens_admit": _TENANTS,
     "webhook_tenant_sessions_admit": _TENANTS,
     "webhook_events_shared": _TENANTS,
     "webhook_trail_own": _TENANTS,

@@ -16,7 +16,7 @@ from itertools import count
 from typing import Any, Final
 from uuid import UUID
 
-from psycopg import Connection, sql
+from psycopg import Connection
 
 from fencepost.access.identities import (
     CUSTOMER_ROLE,
@@ -55,8 +55,6 @@ from fencepost.store.schema import head_revision
 from fencepost.text import check_email_address, check_single_line_text
 
 _SQL = load_named_statements("access/identities.sql", revision=head_revision())
-_UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
-_BOUND_TOKENS_TABLE = "webhook_tenant_tokens"
 
 SSO_AUDIT_ACTOR_NAME: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
 
@@ -296,11 +294,9 @@ def create_token(
         "ends_by": parent and parent.expires_at,
     }
     refuse_new_id_with_spaces(conn, tenant)
-    if parent and not _fetch_token(conn, _SQL.lock_token, {"id": parent.id}):
+    if parent and not fetch_one(conn, ApiToken, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
-    table = _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE
-    query = _compose_token_query(table, _SQL.create_token)
-    token = fetch_one(conn, ApiToken, query, params)
+    token = fetch_one(conn, ApiToken, _SQL.create_token, params)
     if token is None:
         raise _tenant_removed_error(tenant)
     _audit_token_change(conn, token, actor, "token.create", {})
@@ -311,16 +307,15 @@ def add_given_token(conn: Connection[Any], name: str, text: str, *, actor: str) 
     """Make a secret from the settings an admin's token. Return False if it ever was one."""
     require_transaction(conn)
     params = {"name": name, "secret_hash": token_hash_of(text, "admin"), "actor": actor}
-    query = _compose_token_query(_UNBOUND_TOKENS_TABLE, _SQL.add_given_token)
-    if token := fetch_one(conn, ApiToken, query, params):
+    if token := fetch_one(conn, ApiToken, _SQL.add_given_token, params):
         _audit_token_change(conn, token, actor, "token.create", {})
     return token is not None
 
 
 def find_given_token(conn: Connection[Any], text: str) -> ApiToken | None:
     """Return the token that ``add_given_token`` made of a secret, even if it is revoked."""
-    query = _compose_token_query(_UNBOUND_TOKENS_TABLE, _SQL.find_given_token)
-    return fetch_one(conn, ApiToken, query, {"secret_hash": token_hash_of(text, "admin")})
+    params = {"secret_hash": token_hash_of(text, "admin")}
+    return fetch_one(conn, ApiToken, _SQL.find_given_token, params)
 
 
 def _require_any_customer_scope(scopes: Collection[str]) -> None:
@@ -354,11 +349,12 @@ def authenticate_token(conn: Connection[Any], text: str) -> ApiToken | None:
     match = _TOKEN_PATTERN.fullmatch(text)
     if match is None and not _GIVEN_TOKEN_PATTERN.fullmatch(text):
         return None
-    hashes = {
+    params = {
+        "id": match and UUID(match[1]),
         "secret_hash": token_hash_of(text, "admin"),
         "customer_hash": token_hash_of(text, CUSTOMER_ROLE),
     }
-    return _fetch_token(conn, _SQL.authenticate_token, {"id": match and UUID(match[1]), **hashes})
+    return fetch_one(conn, ApiToken, _SQL.authenticate_token, params)
 
 
 def token_hash_of(text: str, role: str) -> bytes:
@@ -381,23 +377,14 @@ def list_tokens(
     conn: Connection[Any], *, tenant: str | None = None, max_bound: int | None = None
 ) -> list[ApiToken]:
     """List all tokens or one tenant's, newest first, including revoked and expired ones."""
-    params = {"tenant": None if tenant is None else check_tenant_id(tenant), "maximum": max_bound}
-    bound = fetch_all(
-        conn, ApiToken, _compose_token_query(_BOUND_TOKENS_TABLE, _SQL.list_tokens), params
-    )
-    unbound = fetch_all(
-        conn,
-        ApiToken,
-        _compose_token_query(_UNBOUND_TOKENS_TABLE, _SQL.list_tokens),
-        params | {"maximum": None},
-    )
-    return sorted(bound + unbound, key=lambda token: token.id, reverse=True)
+    params = {"tenant": None if tenant is None else check_tenant_id(tenant), "max_bound": max_bound}
+    return fetch_all(conn, ApiToken, _SQL.list_tokens, params)
 
 
 def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiToken:
     """Revoke a token. Raise NotFoundError if it is unknown or already revoked."""
     require_transaction(conn)
-    token = _fetch_token(conn, _SQL.revoke_token, {"id": token_id})
+    token = fetch_one(conn, ApiToken, _SQL.revoke_token, {"id": token_id})
     if token is None:
         raise NotFoundError(f"There is no token {token_id} to revoke.")
     children = [str(child.id) for child in list_descendant_tokens(conn, token_id)]
@@ -417,17 +404,6 @@ def revoke_tokens_named(conn: Connection[Any], name: str, *, actor: str) -> None
 def list_descendant_tokens(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
     """List the valid tokens that a token created, directly or indirectly, oldest first."""
     return fetch_all(conn, ApiToken, _SQL.list_descendant_tokens, {"id": token_id})
-
-
-def _compose_token_query(table: str, query: str) -> sql.Composed:
-    return sql.SQL(query).format(tokens=sql.Identifier(table))
-
-
-def _fetch_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
-    unbound = fetch_one(conn, ApiToken, _compose_token_query(_UNBOUND_TOKENS_TABLE, query), params)
-    return unbound or fetch_one(
-        conn, ApiToken, _compose_token_query(_BOUND_TOKENS_TABLE, query), params
-    )
 
 
 def _resolve_new_token_scopes(

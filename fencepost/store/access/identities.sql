@@ -49,34 +49,30 @@ RETURNING {user_columns}
 id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant, created_by
 
 -- name: create_token
-INSERT INTO {tokens} (id, name, credential_hash, role, scopes, expires_at, tenant, created_by, parent_id)
+INSERT INTO webhook_api_tokens (id, name, credential_hash, role, scopes, expires_at, tenant, created_by, parent_id)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s,
         least(fencepost_now() + %(life)s, %(ends_by)s), %(tenant)s, %(actor)s, %(parent_id)s)
 RETURNING {token_columns}
 
 -- name: add_given_token
-INSERT INTO {tokens} (id, name, credential_hash, role, created_by)
+INSERT INTO webhook_api_tokens (id, name, credential_hash, role, created_by)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, 'admin', %(actor)s)
 ON CONFLICT (credential_hash) DO NOTHING
 RETURNING {token_columns}
 
 -- name: find_given_token
-SELECT {token_columns} FROM {tokens} WHERE credential_hash = %(secret_hash)s
+SELECT {token_columns} FROM webhook_api_tokens WHERE credential_hash = %(secret_hash)s
 
 -- name: lock_token
 -- Lock a token while it creates a child token.
 -- A concurrent revocation then waits, and so lists the new child in the audit log.
-SELECT {token_columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
+SELECT {token_columns} FROM webhook_api_tokens WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
 
 -- name: list_descendant_tokens
 -- List a token's valid descendants.
 -- The recursion passes through revoked tokens, because their children may still be valid.
 WITH RECURSIVE
-made AS MATERIALIZED (
-    SELECT {token_columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL
-    UNION ALL
-    SELECT {token_columns}, parent_id FROM webhook_tenant_tokens WHERE parent_id IS NOT NULL
-),
+made AS MATERIALIZED (SELECT {token_columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL),
 children AS (
     SELECT * FROM made WHERE parent_id = %(id)s
     UNION
@@ -90,25 +86,28 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT {token_columns}
-      FROM {tokens} k CROSS JOIN t
+      FROM webhook_api_tokens k CROSS JOIN t
      WHERE k.credential_hash IN (%(secret_hash)s, %(customer_hash)s)
        AND {is_release_served}
        AND (%(id)s::uuid IS NULL OR k.id = %(id)s)   -- the text of a given token has no id
        AND k.revoked_at IS NULL AND (k.expires_at IS NULL OR k.expires_at > t.now)
 ),
 used AS (
-    UPDATE {tokens} k SET last_used_at = t.now
+    UPDATE webhook_api_tokens k SET last_used_at = t.now
       FROM found f CROSS JOIN t
      WHERE k.id = f.id AND (f.last_used_at IS NULL OR f.last_used_at < t.now - interval '1 minute')
 )
 SELECT * FROM found
 
 -- name: list_tokens
-SELECT {token_columns} FROM {tokens}
- WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s ORDER BY id DESC LIMIT %(maximum)s
+SELECT {token_columns} FROM webhook_api_tokens WHERE tenant IS NULL AND %(tenant)s::text IS NULL
+UNION ALL
+(SELECT {token_columns} FROM webhook_api_tokens
+  WHERE tenant IS NOT NULL AND (%(tenant)s::text IS NULL OR tenant = %(tenant)s) ORDER BY id DESC LIMIT %(max_bound)s)
+ORDER BY id DESC
 
 -- name: revoke_token
-UPDATE {tokens} SET revoked_at = fencepost_now()
+UPDATE webhook_api_tokens SET revoked_at = fencepost_now()
  WHERE id = %(id)s AND revoked_at IS NULL
 RETURNING {token_columns}
 
@@ -143,4 +142,4 @@ DELETE FROM webhook_tenant_sessions
 
 -- name: end_tenant_access
 WITH sessions AS (DELETE FROM webhook_tenant_sessions WHERE tenant = %(tenant)s)
-UPDATE webhook_tenant_tokens SET revoked_at = fencepost_now() WHERE tenant = %(tenant)s AND revoked_at IS NULL
+UPDATE webhook_api_tokens SET revoked_at = fencepost_now() WHERE tenant = %(tenant)s AND revoked_at IS NULL

@@ -87,7 +87,7 @@ seen AS (
 SELECT u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer FROM found u
 
 -- name: query_valid_token_hashes
--- Return the hashes of the sessions and bound tokens that are still valid.
+-- Return the hashes of the sessions and tokens that are still valid.
 -- Unlike read_session, leave last_seen_at unchanged.
 SELECT s.credential_hash
   FROM webhook_sessions s
@@ -98,7 +98,7 @@ UNION ALL
 SELECT credential_hash FROM webhook_tenant_sessions
  WHERE credential_hash = ANY (%(token_hashes)s) AND expires_at > fencepost_now()
 UNION ALL
-SELECT credential_hash FROM webhook_tenant_tokens
+SELECT credential_hash FROM webhook_api_tokens
  WHERE credential_hash = ANY (%(token_hashes)s) AND revoked_at IS NULL
    AND (expires_at IS NULL OR expires_at > fencepost_now())
 

@@ -127,7 +127,7 @@ UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_sec
 SELECT webhook_set_portal_contact(%(guest)s, %(is_wanted)s, %(maximum)s::integer)
 
 -- name: pause_tenant
-UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now()
+UPDATE webhook_tenants SET paused_reason = %(reason)s, is_reason_hidden = false, paused_at = fencepost_now()
  WHERE id = %(id)s
 
 -- name: resume_tenant
@@ -159,7 +159,7 @@ UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
 -- The pause and limits are cleared, because they would only delay ending the tenant's deliveries.
 UPDATE webhook_tenants
    SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,
-       max_endpoints = NULL, told_reason = NULL, contacts = '{}', features = '{}'
+       max_endpoints = NULL, contacts = '{}', features = '{}'
  WHERE id = %(id)s
 
 -- name: next_tenant_to_erase

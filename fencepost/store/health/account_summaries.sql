@@ -14,7 +14,7 @@ SELECT o.incident, c.missing, c.erased, c.is_cut, c.apart,
          FROM (SELECT {place} AS place, {kind} AS kind FROM ({rows}) d LIMIT %(maximum)s) d) c
 
 -- name: read_tallies
-SELECT d.place, d.event_type, coalesce(webhook_error(d.last_error, d.last_status), '') AS error,
+SELECT d.place, d.event_type, coalesce(d.last_error, '') AS error,
        coalesce(d.last_status, 0) AS status, count(*) AS number
   FROM unnest(%(subs)s::uuid[], %(starts)s::timestamptz[], %(ends)s::timestamptz[], %(firsts)s::uuid[])
        AS o(id, began_at, over_at, first_id)

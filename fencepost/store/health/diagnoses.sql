@@ -77,14 +77,14 @@ unfanned AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT * FROM webhook_events e WHERE e.id = o.event_id AND o.created_at < (SELECT late FROM t) OFFSET 0) e
       LEFT JOIN LATERAL (
-           SELECT r.error FROM webhook_set_aside r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
+           SELECT r.error FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
      CROSS JOIN LATERAL unnest(ARRAY[coalesce(o.tenant, ''), '*']) AS w(whose)
      WHERE o.created_at < (SELECT late FROM t) AND NOT {is_own_type(e.event_type)}
      GROUP BY 1, 2, 3, 5
 ),
 set_aside AS MATERIALIZED (
     SELECT DISTINCT ON (d.subscription_id) d.subscription_id, r.since, r.error, r.id
-      FROM (SELECT * FROM webhook_set_aside r WHERE r.step IN ('claim', 'settle', 'reap') LIMIT %(maximum)s) r
+      FROM (SELECT * FROM webhook_refused_rows r WHERE r.step IN ('claim', 'settle', 'reap') LIMIT %(maximum)s) r
      CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = r.id OFFSET 0) d
      WHERE d.next_attempt_at IS NOT NULL AND d.updated_at <= r.refused_at AND NOT fencepost_is_test(d.event_type)
      ORDER BY d.subscription_id, r.since

@@ -152,7 +152,7 @@ SELECT d.*
           FROM webhook_incidents i WHERE i.subscription_id = s.id) times
  CROSS JOIN unnest(multirange(due.period) - coalesce(times.told, tstzmultirange())) AS gap
  CROSS JOIN LATERAL (
-       SELECT d.dead_at, d.last_status AS status, webhook_error(d.last_error, d.last_status) AS error
+       SELECT d.dead_at, d.last_status AS status, d.last_error AS error
          FROM webhook_deliveries d
         WHERE d.subscription_id = s.id AND d.dead_at BETWEEN lower(gap) AND upper(gap)
           -- IS TRUE keeps these from the planner, which could otherwise choose an index that lacks the order.

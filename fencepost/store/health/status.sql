@@ -14,7 +14,7 @@ SELECT min(lease_expires_at) FROM webhook_deliveries WHERE worker_id IS NOT NULL
 -- A token is announced in the last third of its life at the earliest. One of a week or less is meant to expire.
 SELECT id, name, expires_at, expires_at <= t.now AS is_expired
   FROM webhook_api_tokens CROSS JOIN {now_subquery} t
- WHERE revoked_at IS NULL AND last_used_at > t.now - interval '7 days'
+ WHERE tenant IS NULL AND revoked_at IS NULL AND last_used_at > t.now - interval '7 days'
    AND expires_at - created_at >= interval '8 days'
    AND expires_at - t.now <= least(%(warning)s, (expires_at - created_at) / 3)
  ORDER BY expires_at, id

@@ -8,7 +8,7 @@
 -- A delivery's columns, with the lease and a discard's reason hidden from tenants.
 -- The tenants' view cannot hide them, because partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
-d.budget_start, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
+d.budget_start, d.last_status, d.last_error,
 CASE WHEN {is_still_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS next_attempt_at,
 CASE WHEN {is_still_deferred} THEN d.deferred_for END AS deferred_for,
 CASE WHEN {is_still_deferred} AND d.deferred_for = 'endpoint' THEN d.deferred_until END AS last_request_at,

@@ -3,7 +3,7 @@
 -- name: count_failure_causes
 -- A delivery keeps its old error until its attempt, so one that was only requeued is left out.
 SELECT d.last_status AS status,
-       CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, d.last_status) END AS error,
+       CASE WHEN d.last_status IS NULL THEN d.last_error END AS error,
        count(*) FILTER (WHERE d.current_state = 'DLQ') AS dead,
        count(*) FILTER (WHERE d.current_state = 'RETRIED') AS retrying
   FROM webhook_deliveries d

@@ -202,9 +202,7 @@ def _attempt_result_sql_params(settlements: Sequence[LeaseOutcome]) -> dict[str,
     return {
         "statuses": encode_bigint_array(item.status for item in settlements),
         "latencies": encode_bigint_array(item.latency_ms for item in settlements),
-        "errors": encode_text_array(
-            item.error and item.error.stored_error_class for item in settlements
-        ),
+        "errors": encode_text_array(item.error for item in settlements),
         "messages": encode_text_array(item.message for item in settlements),
         "details": encode_jsonb_array(_trail_row_detail(item) for item in settlements),
         "reasons": encode_text_array(item.reason for item in settlements),

@@ -164,8 +164,7 @@ def _dlq_cache_filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[
     ]
     params = {
         "f_sub": list(scope.sub),
-        "f_err": [str(error) for error in scope.stored_error_classes],
-        "f_answered": scope.must_5xx_have_status,
+        "f_err": [str(error) for error in scope.err],
         "f_code_low": [codes.low for codes in scope.code],
         "f_code_high": [codes.high for codes in scope.code],
     }

@@ -94,7 +94,7 @@ SELECT max(r.starts_at)
 c.subscription_id = ANY (%(f_sub)s)
 
 -- name: dlq_group_error_condition
-c.error = ANY (%(f_err)s) AND (c.error <> 'http_5xx' OR coalesce((c.status <> 0) = %(f_answered)s::boolean, true))
+c.error = ANY (%(f_err)s)
 
 -- name: dlq_group_status_condition
 EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) AS r(low, high)
@@ -129,7 +129,7 @@ shown AS MATERIALIZED (
             LIMIT 1) l
      LIMIT %(shown)s
 )
-SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c.count,
+SELECT c.subscription_id, c.error, c.status, c.count,
        coalesce(s.first_at, c.first_at) AS first_at, coalesce(s.last_at, c.last_at) AS last_at,
        s.id AS sample_id, true AS is_all
   FROM largest c
@@ -143,7 +143,7 @@ SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c
 SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at,
        (array_agg(d.id ORDER BY d.dead_at DESC, d.id DESC))[1] AS sample_id,
        sum(count(*)) OVER () < %(newest)s AS is_all
-  FROM (SELECT d.id, d.dead_at, d.subscription_id, coalesce(webhook_error(d.last_error, d.last_status), '') AS error,
+  FROM (SELECT d.id, d.dead_at, d.subscription_id, coalesce(d.last_error, '') AS error,
                coalesce(d.last_status, 0) AS status
           FROM webhook_deliveries d
          WHERE {conditions}

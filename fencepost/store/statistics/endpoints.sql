@@ -15,7 +15,7 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
        SELECT d.id AS delivery_id, d.attempt_count AS attempt, d.last_status AS status,
-              webhook_error(d.last_error, d.last_status) AS error, coalesce(d.dead_at, d.updated_at) AS at
+              d.last_error AS error, coalesce(d.dead_at, d.updated_at) AS at
          FROM ((SELECT d.*
                   FROM webhook_deliveries d
                  WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id
@@ -37,7 +37,7 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
 -- While the endpoint fails, those may all be unsent, so also check the newest failed delivery.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
        f.began_at AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
-       webhook_error(a.last_error, a.last_status) AS error, s.updated_at AS changed_at
+       a.last_error AS error, s.updated_at AS changed_at
   FROM webhook_subscriptions s
   LEFT JOIN webhook_tenants n ON n.id = s.tenant AND {is_tenant_paused}
   LEFT JOIN webhook_open_incidents f ON f.subscription_id = s.id
@@ -102,7 +102,7 @@ failed AS MATERIALIZED (
                     WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s) d
      WHERE (SELECT count(*) FROM waiting) = %(newest)s
 )
-SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error,
+SELECT d.subscription_id, d.last_error AS error,
        coalesce(d.last_status, 0) AS status, count(*) AS count,
        min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at)
                 ELSE d.updated_at END) AS first_at,
@@ -130,7 +130,7 @@ SELECT count(*) FROM webhook_down_endpoints
 
 -- name: count_by_http_status
 SELECT d.last_status AS status, count(*),
-       CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, NULL) END AS error
+       CASE WHEN d.last_status IS NULL THEN d.last_error END AS error
   FROM (SELECT d.last_status, d.last_error
           FROM webhook_deliveries d
          WHERE d.subscription_id = %(sub)s

@@ -92,7 +92,7 @@ SELECT o.subscription_id
 
 -- name: count_failures_by_cause
 -- The LIMIT bounds one range of webhook_deliveries_failed_of_tenant. That range has retries and tests too.
-SELECT webhook_error(d.last_error, d.last_status) AS error, coalesce(d.last_status, 0) AS status,
+SELECT d.last_error AS error, coalesce(d.last_status, 0) AS status,
        count(*) FILTER (WHERE {has_failed}) AS failed, count(*) AS examined
   FROM (SELECT * FROM webhook_deliveries d
          WHERE {in_scope} AND d.last_error IS NOT NULL

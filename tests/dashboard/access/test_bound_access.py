@@ -59,7 +59,7 @@ def test_bound_token_creates_tokens_and_subscriptions_only_for_its_tenant(app, a
         for tenant in ("globex", "*"):
             assert acme.call("POST", path, json=body | {"tenant": tenant}).status_code in {403, 422}
         assert acme.post(path, json=body | {"tenant": ""}, status=422)["field"] == "tenant"
-    assert records.value("SELECT count(*) FROM webhook_api_tokens") == 0
+    assert records.value("SELECT count(*) FROM webhook_api_tokens WHERE tenant IS NULL") == 0
     operator = Api(app.test_client(), {"admin": records.token("admin")})
     listed = operator.get("/tokens?tenant=acme")["data"]
     assert len(listed) == 4
@@ -205,7 +205,7 @@ def test_tenant_views_reject_inserts_for_another_tenant(records, subs):
         f"signing_secrets VALUES (gen_random_uuid(), '{subs['globex']}', '')",
         f"delivery_attempts (delivery_id, seq, state) VALUES ('{foreign}', 9, 'REPLAYED')",
         (
-            "tenant_tokens (id, name, credential_hash, role, tenant)"
+            "api_tokens (id, name, credential_hash, role, tenant)"
             " VALUES (gen_random_uuid(), 'n', '', 'admin', 'globex')"
         ),
     ):

@@ -51,14 +51,14 @@ def test_nginx_example_exposes_only_customer_routes_and_public_keys(app):
 def test_a_customer_makes_and_revokes_its_own_tokens(app, records):
     portal = portal_client(app, records, user="u7", user_name="Kim")
     records.token("operator", tenant="acme")
-    ours = records.value("SELECT id FROM webhook_tenant_tokens")
+    ours = records.value("SELECT id FROM webhook_api_tokens")
     made = portal.post("/portal/tokens", data={"name": "ci", "days": "30", "tenant": "globex"})
     api = Api(app.test_client(), {"admin": re.search(r"fp_\w+_[\w-]+", made.text)[0]})
     api.get("/events", status=200)
     api.post("/listen/poll", json={}, status=200)
     api.post("/events/a.b", json={}, status=403)
     (id_,) = set(re.findall(r"tokens/([\w-]+)/revoke", portal.get("/portal/tokens").text))
-    by = records.value("SELECT created_by FROM webhook_tenant_tokens WHERE id = %s", id_)
+    by = records.value("SELECT created_by FROM webhook_api_tokens WHERE id = %s", id_)
     assert by == "guest acme/u7 (Kim)"
 
     assert portal.post(f"/portal/tokens/{ours}/revoke").status_code == 404

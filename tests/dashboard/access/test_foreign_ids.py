@@ -65,7 +65,7 @@ def rows_of_others(records):
     for table, key in (
         *((name, "id") for name in ("tenants", "subscriptions", "signing_secrets", "events")),
         *((name, "id") for name in ("deliveries", "replays", "discards", "operator_actions")),
-        ("api_tokens", "id"), ("tenant_tokens", "id"), ("payloads", "event_id"),
+        ("api_tokens", "id"), ("payloads", "event_id"),
         ("references", "event_id"), ("responses", "delivery_id"),
         ("delivery_attempts", "delivery_id"), ("replay_parts", "replay_id"),
     ):  # fmt: skip

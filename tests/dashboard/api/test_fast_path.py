@@ -48,7 +48,6 @@ class Caller:
 
     def __init__(self, site, owner, tenant=None):
         self.port, self.owner = int(site.rpartition(":")[2]), owner
-        self.table = "webhook_tenant_tokens" if tenant else "webhook_api_tokens"
         self.token, self.secret = make_token(owner, tenant)
         eventually(self.post_by_fast_path)
 
@@ -76,7 +75,7 @@ class Caller:
         return None if self.change_token("name = name") else answer
 
     def change_token(self, change):
-        query = f"UPDATE {self.table} SET {change} WHERE id = %s RETURNING last_used_at"
+        query = f"UPDATE webhook_api_tokens SET {change} WHERE id = %s RETURNING last_used_at"
         return self.owner.execute(query, (self.token.id,)).fetchone()[0]
 
 

@@ -180,9 +180,8 @@ def test_operators_reasons_are_hidden_unless_they_were_written_for_the_tenant(
         subscriptions.pause_subscription(records.conn, sub, **BY_OPERATOR)
         tenants.pause_tenant(records.conn, "acme", reason="maintenance", actor="test")
     assert api.get("/tenants/acme")["paused_reason"] == "maintenance"
-    records.conn.execute(  # as 0.3.0 does, which showed no reason
-        "UPDATE webhook_tenants SET paused_reason = %s", (BY_OPERATOR["reason"],)
-    )
+    hide = "UPDATE webhook_tenants SET paused_reason = %s, is_reason_hidden = true"
+    records.conn.execute(hide, (BY_OPERATOR["reason"],))
     assert "paused" in read(guest, f"/deliveries/{id_}")
     for path in (f"/subscriptions/{sub}", "/tenants/acme"):
         assert api.get(path)["paused_reason"] == "paused by an operator"

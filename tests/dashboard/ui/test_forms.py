@@ -182,7 +182,7 @@ def test_a_save_that_waits_for_another_is_refused(table, admin, records, db_url)
 def test_a_tenant_is_typed_by_name_and_never_created_in_silence(admin, records):
     name_tenants(records, t1="Initech", t22="Twin", t333="twin")
     for page, action, table, fields in (
-        ("/settings/tokens", "/tokens", "tenant_tokens", {"name": "ci"}),
+        ("/settings/tokens", "/tokens", "api_tokens", {"name": "ci"}),
         ("/subscriptions/new", "/subscriptions", "subscriptions", {"name": "ci", "url": URL}),
         ("/events/new", "/events", "outboxes", {"event_type": "a.b"}),
     ):

@@ -12,7 +12,7 @@ OPEN_TO_PUBLIC = """
     fencepost_has_wildcard fencepost_is_replicating fencepost_is_short_text fencepost_is_tenant
     fencepost_now fencepost_owns_replay fencepost_owns_subscription fencepost_pause_reason
     fencepost_summary_without_code fencepost_tenant fencepost_took_type fencepost_uuid7
-    fencepost_uuid7_floor webhook_error webhook_refuse_change webhook_refuse_move
+    fencepost_uuid7_floor webhook_refuse_change webhook_refuse_move
     fencepost_is_event_type fencepost_takes_type webhook_is_worker_asleep webhook_states
     webhook_is_illegal_move webhook_is_illegal_start fencepost_patterns fencepost_stable_clock
     fencepost_is_test fencepost_is_misdated fencepost_merged_bucket fencepost_require_served

@@ -174,8 +174,7 @@ def test_wrong_client_secret_uses_attempts_and_opens_an_incident(sending, caplog
             query = "SELECT subscription_id FROM webhook_open_incidents"
             eventually(lambda: sending.db.execute(query).fetchall() == [(subscription.id,)])
             assert (sending.attempts_used(), receiver.requests) == (40, [])
-            error = "webhook_error(last_error, last_status)"
-            query = f"SELECT DISTINCT {error}, dead_reason FROM webhook_deliveries"
+            query = "SELECT DISTINCT last_error, dead_reason FROM webhook_deliveries"
             assert sending.db.execute(query).fetchall() == [("token_unavailable", "budget_spent")]
             assert len(server.forms) < 20
             sending.change(subscription, oauth2=server.client)

@@ -1,12 +1,10 @@
-"""Deliveries that had no OAuth2 token, which are stored as ``http_5xx`` without a status."""
+"""Deliveries that had no OAuth2 token."""
 
 from datetime import timedelta
 from functools import partial
 
 import pytest
-from sqlalchemy import select
 
-from fencepost.dashboard.db.models import Delivery
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
@@ -74,17 +72,7 @@ def test_the_api_and_the_pages_tell_token_failures_from_a_503(
     assert errors("err=token_unavailable&state=dlq") == ["token_unavailable"]
 
 
-def test_filter_stored_by_0_4_0_still_matches_token_failures(failed, records):
-    scope = DeliveryFilter.from_json({"state": "dlq", "err": "http_5xx", "code": "none"})
-    assert [row.subscription_id for row in list_deliveries(records.conn, scope).rows] == [failed]
-
-
-@pytest.mark.parametrize("stored", ["http_5xx", "token_unavailable"])
-def test_health_lists_and_dlq_groups_tell_token_failures_from_a_503(
-    failed, records, monkeypatch, stored
-):
-    query = "UPDATE webhook_deliveries SET last_error = %s WHERE last_status IS NULL"
-    records.conn.execute(query, (stored,))
+def test_health_lists_and_dlq_groups_tell_token_failures_from_a_503(failed, records, monkeypatch):
     group = {"state": "dlq", "sub": str(failed), "err": "token_unavailable"}
     assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
     diagnosis = diagnose_subscriptions(records.conn, [failed])[failed]
@@ -98,8 +86,6 @@ def test_health_lists_and_dlq_groups_tell_token_failures_from_a_503(
         groups = dead_groups.read_dead_letter_groups(records.conn, scope)
         assert groups.as_of
         assert [(row.error, row.count) for row in groups.rows] == [(error, 1)]
-    rows = records.conn.execute(str(select(Delivery.last_error))).fetchall()
-    assert sorted(rows) == [("http_5xx",), ("token_unavailable",), ("token_unavailable",)]
 
 
 @pytest.mark.usefixtures("failed")
