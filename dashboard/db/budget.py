@@ -2,6 +2,7 @@
 
 import logging
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -25,7 +26,6 @@ logging.getLogger(f"{__name__}.BudgetedPool").setLevel(logging.WARNING)
 
 IS_PAGE_REQUEST_ENVIRON_KEY: Final = "fencepost.is_page"
 _SLOTS_KEY: Final = "fencepost.slots"
-_BUDGET_FOR_GROUP_COMMITS: Final = 5
 _SHRINK_IDLE_POOL_AFTER_SECONDS: Final = 10.0
 _ASK_AGAIN_AFTER_SECONDS: Final = 1.0
 
@@ -47,7 +47,8 @@ class PoolOpener:
         conn.autocommit = False
         # Never prepare statements: a generic plan touches every partition of the trail, which takes
         # 80 ms for a year of data. A custom plan touches only the relevant partitions.
-        conn.prepare_threshold = None
+        if conn.prepare_threshold is not None:  # None tells the fast path that there is a pooler
+            conn.prepare_threshold = sys.maxsize
         return conn
 
 
@@ -62,18 +63,14 @@ class BudgetedPool(QueuePool):
         self._last_concurrent_use_at = self._refused_at = -math.inf
 
     @property
-    def has_group_commits(self) -> bool:
-        """Whether the budget leaves a connection for publishing's fast path."""
-        return self._budget >= _BUDGET_FOR_GROUP_COMMITS
-
-    @property
-    def _budget(self) -> int:
-        return connection_budget.dashboard_budget(self._opener.limit or 0)
-
-    @property
     def capacity(self) -> int:
         """How many connections it may open."""
-        return min(self.size(), self._budget - self.has_group_commits)
+        return min(self.size(), connection_budget.dashboard_budget(self._opener.limit or 0))
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a request waits because all connections are in use."""
+        return self._slots.is_awaited
 
     def close_spare_connections(self) -> None:
         """Close all idle connections but one, unless several were in use a moment ago."""
@@ -83,11 +80,11 @@ class BudgetedPool(QueuePool):
                 self._pool.get(block=False).close()
                 self._dec_overflow()
 
-    def connect(self) -> PoolProxiedConnection:
+    def connect(self, timeout: float | None = None) -> PoolProxiedConnection:
         """Return a connection, or raise DatabaseUnavailableError if none comes free in time."""
         if self.checkedout():
             self._last_concurrent_use_at = time.monotonic()
-        deadline = time.monotonic() + self.timeout()
+        deadline = time.monotonic() + (timeout or self.timeout())
         while True:
             try:
                 return self._connect_in_turn(deadline)

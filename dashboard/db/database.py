@@ -23,6 +23,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.settings import Settings
 from fencepost.store import connections
+from fencepost.store.connection_budget import MAX_DASHBOARD_CONNECTIONS
 from fencepost.store.encodings import unstorable_text_error
 from fencepost.store.installation import checks
 from fencepost.store.schema import check_schema_compatible
@@ -32,7 +33,6 @@ log = logging.getLogger(__name__)
 REPLICA_BIND_NAME: Final = "replica"  # Flask-SQLAlchemy's bind key for the read replica's pool
 _TENANT_ENVIRON_KEY: Final = "fencepost.tenant"
 DATABASE_DOWN_MESSAGE: Final = "The database cannot be reached right now."
-POOL_SIZE: Final = 16  # the maximum per pool; each connection is opened on first use
 # A page's query is cancelled after this long, so that it cannot tie up a connection.
 _DEFAULT_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
 _MISSING_SCHEMA_OBJECT_ERRORS: Final = (
@@ -90,7 +90,7 @@ def bind_request_to_tenant(tenant: str) -> None:
     request.environ[_TENANT_ENVIRON_KEY] = tenant
 
 
-def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
+def _open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
     """Open an autocommit connection with the dashboard's role and limits."""
     return connections.connect(
         url,
@@ -102,11 +102,11 @@ def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
 
 
 def _pool_options(url: str, settings: Settings) -> dict[str, Any]:
-    open_ = partial(open_autocommit_connection, url, settings)
+    open_ = partial(_open_autocommit_connection, url, settings)
     return {
         "creator": PoolOpener(open_, settings.connection_limit),
         "poolclass": BudgetedPool,
-        "pool_size": POOL_SIZE,
+        "pool_size": MAX_DASHBOARD_CONNECTIONS,  # each is opened on first use
         "max_overflow": 0,
         "pool_timeout": 10,
         "pool_pre_ping": True,  # replace dead connections, so a database restart fails no request

@@ -44,7 +44,6 @@ from fencepost.dashboard.api.events import (
 )
 from fencepost.dashboard.api.requests import check_query_parameters
 from fencepost.dashboard.auth import Actor
-from fencepost.dashboard.db.budget import pool_of
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
@@ -83,6 +82,8 @@ _MAX_REQUESTS_PER_COMMIT: Final = 200
 _MAX_CACHED_CALLERS: Final = 10_000
 # After this long, an API token's next request goes through Flask, which records its last use.
 _CALLER_CACHE_SECONDS: Final = 60
+# After this long without a request, the thread that commits returns its connection to the pool.
+_KEEP_CONNECTION_SECONDS: Final = 0.1
 # While a commit takes longer than this, new requests skip the fast path and go to the Flask view.
 _COMMIT_STALLED_AFTER_SECONDS: Final = 1
 # A request that takes longer than this to arrive goes to the Flask view, whose timeouts apply.
@@ -200,7 +201,6 @@ class PublishFastPath:
         # Partly received requests: the bytes so far, and a deadline.
         self._incomplete_requests: Final[dict[TConn, tuple[bytes, float]]] = {}
         self._awaiting_commit: Final[SimpleQueue[_RequestAwaitingCommit]] = SimpleQueue()
-        self._has_commit_thread = False
         self._commit_stalled_at = math.inf
         self._keep_alive_future: Final[Future[bool]] = Future()
         self._keep_alive_future.set_result(True)
@@ -220,6 +220,7 @@ class PublishFastPath:
             f"{_format_response_headers(refusal, without=set())}\r\n"
         ).encode() + refusal.get_data()
         request_finished.connect(self._remember_caller, self._app)
+        threading.Thread(target=self._run_commit_loop, name="publish", daemon=True).start()
 
     # These methods run in gunicorn's event loop, and must not block
 
@@ -311,17 +312,10 @@ class PublishFastPath:
             self._wait_for_more_bytes(conn, data, until)
             return True
         call = parse_publish_request(self._app, head, data[head.body_start :], accepted.actor)
-        if call is None or now > self._commit_stalled_at or not self._ensure_commit_thread():
+        if call is None or now > self._commit_stalled_at:
             return False
         self._awaiting_commit.put(_RequestAwaitingCommit(conn, data, head, accepted, call))
         return True
-
-    def _ensure_commit_thread(self) -> bool:
-        """Start the thread if the budget has a connection for it. Return whether it runs."""
-        if not self._has_commit_thread and pool_of(self._engine).has_group_commits:
-            threading.Thread(target=self._run_commit_loop, name="publish", daemon=True).start()
-            self._has_commit_thread = True
-        return self._has_commit_thread
 
     def _wait_for_more_bytes(self, conn: TConn, data: bytes, until: float) -> None:
         self._incomplete_requests[conn] = data, until
@@ -361,15 +355,13 @@ class PublishFastPath:
     # These methods run outside the event loop
 
     def _run_commit_loop(self) -> NoReturn:
-        committer = GroupCommitter(self._app.extensions["fencepost"])
+        committer = GroupCommitter(self._app.extensions["fencepost"], self._engine)
         while True:
             try:
-                batch = [self._awaiting_commit.get(timeout=_CALLER_CACHE_SECONDS)]
-            # Close the idle database connection. Permission to use the fast path expires after the
-            # same time, so the next request goes to the Flask view anyway.
+                batch = [self._awaiting_commit.get(timeout=_KEEP_CONNECTION_SECONDS)]
             except Empty:
-                committer.close()
-                continue
+                committer.give_back_connection()
+                batch = [self._awaiting_commit.get()]
             while len(batch) < _MAX_REQUESTS_PER_COMMIT and not self._awaiting_commit.empty():
                 batch.append(self._awaiting_commit.get())
             self._commit_stalled_at = time.monotonic() + _COMMIT_STALLED_AFTER_SECONDS

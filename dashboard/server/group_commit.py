@@ -3,14 +3,16 @@
 import logging
 import select
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 
 import psycopg
 from psycopg import Connection
+from sqlalchemy import Engine
+from sqlalchemy.pool import PoolProxiedConnection
 
 from fencepost import connections
-from fencepost.dashboard.db import database
+from fencepost.dashboard.db.budget import pool_of
 from fencepost.dashboard.runtime import ProcessServices
 from fencepost.publish import validate_and_seal_events
 from fencepost.store.connections import is_database_outage
@@ -19,28 +21,42 @@ from fencepost.store.schema import head_revision
 
 log = logging.getLogger(__name__)
 
+# Calls that get no connection in this time go to the Flask view, which waits for longer.
+_CONNECTION_WAIT_SECONDS: Final = 1.0
+
 
 class GroupCommitter:
-    """Publishes batches of events over its own connection, opened on first use. Not thread-safe."""
+    """Publishes batches of events over a connection of the pool. Not thread-safe.
 
-    def __init__(self, runtime: ProcessServices) -> None:
+    Borrowing costs a round trip, so it keeps the connection until a request waits for one.
+    """
+
+    def __init__(self, runtime: ProcessServices, engine: Engine) -> None:
         self._runtime: Final = runtime
-        self._conn: Connection[Any] | None = None
+        self._engine: Final = engine
+        self._borrowed: PoolProxiedConnection | None = None
         self._producer = runtime.producer()
         # Changes with the event type catalogue and the workers' encryption keys, which
         # ``_producer`` caches. If it is outdated, the database publishes nothing.
         self._cache_version = b""
 
-    def publish(
-        self, calls: Sequence[HttpPublishRequest], *, may_retry: bool = True
-    ) -> list[UUID | None]:
+    def publish(self, calls: Sequence[HttpPublishRequest]) -> list[UUID | None]:
         """Return each new event's id, or None where it is certain that nothing was published.
 
         After an exception the events may or may not exist, so they must not be published again.
         """
+        try:
+            return self._publish(calls, may_retry=True)
+        finally:
+            if pool_of(self._engine).is_awaited:
+                self.give_back_connection()
+
+    def _publish(
+        self, calls: Sequence[HttpPublishRequest], *, may_retry: bool
+    ) -> list[UUID | None]:
         ids: list[UUID | None] = [None] * len(calls)
         try:
-            conn = self._ensure_connection()
+            conn = self._borrow_connection()
             run = connections.join_transaction(conn, writes_to=None)
             sealed = validate_and_seal_events(
                 run, [call.event for call in calls], producer=self._producer
@@ -62,29 +78,40 @@ class GroupCommitter:
                 raise
             log.info("api.commit_not_shared calls=%d sqlstate=%s", len(calls), error.sqlstate)
             if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
-                self.close()  # reconnect next time, in case a failover made another server primary
+                conn.close()  # reconnect next time, in case a failover made another server primary
             return ids
         if stamp != self._cache_version:
             self._cache_version = stamp
             self._producer = self._runtime.producer()
-            return self.publish(calls, may_retry=False) if may_retry else ids
+            return self._publish(calls, may_retry=False) if may_retry else ids
         for number in published_numbers:
             index, event = valid[number - 1]
             ids[index] = event.id
         return ids
 
-    def close(self) -> None:
-        """Close the connection."""
-        if self._conn is not None:
-            self._conn.close()
-            self._conn = None
+    def give_back_connection(self) -> None:
+        """Return the connection to the pool, or discard it if it is broken."""
+        if (borrowed := self._borrowed) is None:
+            return
+        self._borrowed = None
+        try:
+            _unwrap(borrowed).autocommit = False
+        except psycopg.Error:
+            borrowed.invalidate()
+        else:
+            borrowed.close()
 
-    def _ensure_connection(self) -> Connection[Any]:
-        if self._conn is None or _is_closed_by_server(self._conn):
-            self.close()
-            settings = self._runtime.settings
-            self._conn = database.open_autocommit_connection(str(settings.database_url), settings)
-        return self._conn
+    def _borrow_connection(self) -> Connection[Any]:
+        if self._borrowed is not None and _is_closed_by_server(_unwrap(self._borrowed)):
+            self.give_back_connection()
+        if self._borrowed is None:
+            self._borrowed = pool_of(self._engine).connect(_CONNECTION_WAIT_SECONDS)
+            _unwrap(self._borrowed).autocommit = True
+        return _unwrap(self._borrowed)
+
+
+def _unwrap(borrowed: PoolProxiedConnection) -> Connection[Any]:
+    return cast("Connection[Any]", borrowed.dbapi_connection)
 
 
 def _is_closed_by_server(conn: Connection[Any]) -> bool:

@@ -17,6 +17,11 @@ class ConnectionSlots:
         self._waiting: deque[threading.Event] = deque()
         self._lock = threading.Lock()
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a thread waits for a slot."""
+        return bool(self._waiting)
+
     @contextmanager
     def hold(self, timeout: float) -> Iterator[None]:
         """Hold a slot. Raises DatabaseUnavailableError if none is free in time."""

@@ -1006,6 +1006,13 @@ FAULTS: Final = [
         ("tests/dashboard/server/test_public_host.py",),
     ),
     Fault(
+        "shared commits keep the last connection from probes",
+        "dashboard/server/group_commit.py",
+        "pool_of(self._engine).is_awaited",
+        "False",
+        ("tests/dashboard/server/test_connection_budget.py",),
+    ),
+    Fault(
         "a second SIGTERM cuts requests",
         "fencepost/local/processes.py",
         "signal.SIGTERM, self._on_sigterm",

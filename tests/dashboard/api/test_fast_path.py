@@ -3,14 +3,15 @@
 import json
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from http.client import HTTPResponse
 from uuid import UUID, uuid4
 
 import pytest
+import requests
 from werkzeug.test import EnvironBuilder, run_wsgi_app
 
 from fencepost.dashboard import create_app
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.server.fast_path import (
     CALLER_CACHE_KEY_HEADERS,
     HEADERS_NEEDING_FLASK,
@@ -191,6 +192,25 @@ def test_concurrent_requests_each_get_their_own_response(caller, owner):
                 assert events.get_event(owner, document["id"]).event_type == f"crowd.{number}"
 
 
+@pytest.mark.slow
+def test_fast_path_needs_no_connection_of_its_own(make_site, owner, records):
+    """The database admits just one of the server's connections, for calls and probes alike."""
+    name = records.conn.info.dbname
+    sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
+    records.conn.execute(
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND application_name = 'fencepost web'"
+    )
+    records.conn.execute(f'ALTER DATABASE "{name}" CONNECTION LIMIT {records.value(sessions) + 1}')
+    try:
+        site = make_site()
+        caller = Caller(site, owner)
+        assert requests.get(f"{site}/readyz", timeout=60).status_code == 200
+        assert eventually(caller.post_by_fast_path)[0] == 202
+    finally:
+        records.conn.execute(f'ALTER DATABASE "{name}" CONNECTION LIMIT -1')
+
+
 def test_request_waiting_on_an_idempotency_key_blocks_no_other_request(caller, owner):
     key = str(uuid4())
     with caller.open() as connection:
@@ -280,8 +300,10 @@ def test_repeated_tracestate_headers_are_joined(caller, owner):
 
 @pytest.fixture
 def committer(app):
-    with closing(GroupCommitter(app.extensions["fencepost"])) as found:
-        yield found
+    with app.app_context():
+        found = GroupCommitter(app.extensions["fencepost"], db.engine)
+    yield found
+    found.give_back_connection()
 
 
 @pytest.fixture

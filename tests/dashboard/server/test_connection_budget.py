@@ -5,12 +5,17 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
+from flask import request
 
-from fencepost.dashboard.db.budget import pool_of
+from fencepost.dashboard.db.budget import IS_PAGE_REQUEST_ENVIRON_KEY, pool_of
 from fencepost.dashboard.db.models import db
+from fencepost.dashboard.live import PollTargets
+from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.operations.checks.workers import check_connection_budgets
+from fencepost.producer import NewEvent
 from fencepost.store.connection_budget import dashboard_budget, read_connection_limit, worker_budget
 from fencepost.store.health.status import DatabaseStatus
+from fencepost.store.publishing.publish import HttpPublishRequest
 from fencepost.worker.budget import divide_budget
 from support.dashboard import Api
 from support.waiting import eventually
@@ -52,6 +57,38 @@ def test_a_burst_waits_for_the_budget(app, records, limit_database):
     assert read_connection_limit(records.conn) == 20
     publish_at_once(app, records.token("admin"), 64)
     assert records.value(CONNECTIONS) <= 3
+
+
+def test_shared_commits_take_turns_with_probes_and_live_views(app, source, records, limit_database):
+    limit_database(20)
+    records.token("admin")
+    call = HttpPublishRequest(
+        records.value("SELECT id FROM webhook_api_tokens"), NewEvent("a", b"1")
+    )
+    with app.app_context():
+        engine = db.engine
+    committer = GroupCommitter(app.extensions["fencepost"], engine)
+    with ThreadPoolExecutor(2) as threads, ExitStack() as held:
+        held.callback(committer.give_back_connection)
+        eventually(lambda: all(committer.publish([call])))
+        with app.test_request_context():
+            request.environ[IS_PAGE_REQUEST_ENVIRON_KEY] = True
+            for _ in range(2):
+                held.enter_context(engine.connect())
+        probe = threads.submit(app.test_client().get, "/readyz")
+        poll = threads.submit(source.poll_changes, PollTargets())
+        eventually(lambda: pool_of(engine).is_awaited)
+
+        def publish_and_see_others_served():
+            committer.publish([call])
+            assert records.value(CONNECTIONS) == 3
+            return probe.done() and poll.done()
+
+        eventually(publish_and_see_others_served)
+        assert (probe.result().status_code, poll.exception()) == (200, None)
+        assert all(committer.publish([call]))
+    with engine.connect() as first, engine.connect() as second, engine.connect() as third:
+        assert not any(each.connection.autocommit for each in (first, second, third))
 
 
 def test_calls_share_what_is_open_once_the_database_is_full(app, records, limit_database):

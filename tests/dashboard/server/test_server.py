@@ -89,7 +89,7 @@ def test_database_connections_are_bounded_and_closed_on_shutdown(
     ours += " AND datname = current_database()"
     for _ in range(20):
         assert ask(port, "/readyz") == 200
-    assert 1 <= records.value(ours) <= 16
+    assert 1 <= records.value(ours) <= 17
     process.send_signal(signal.SIGTERM)
     process.wait(30)
     eventually(lambda: records.value(ours) == 0)

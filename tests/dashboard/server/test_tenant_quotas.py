@@ -10,7 +10,6 @@ import requests
 from flask import request
 
 from fencepost.dashboard.db.budget import IS_PAGE_REQUEST_ENVIRON_KEY
-from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.tenant_quotas import (
@@ -19,6 +18,7 @@ from fencepost.dashboard.server.tenant_quotas import (
     TenantRequestLimits,
 )
 from fencepost.expressions.sandbox import Sandbox
+from fencepost.store.connection_budget import MAX_DASHBOARD_CONNECTIONS
 from support.caller import Caller, populate
 from support.dashboard import Api, start, stop
 from support.ports import free_port
@@ -91,7 +91,7 @@ def test_publishing_and_probes_work_while_page_capacity_is_exhausted(app, record
     with ExitStack() as held:
         with app.test_request_context():
             request.environ[IS_PAGE_REQUEST_ENVIRON_KEY] = True
-            for _ in range(POOL_SIZE * 3 // 4):
+            for _ in range(MAX_DASHBOARD_CONNECTIONS - MAX_DASHBOARD_CONNECTIONS // 4):
                 held.enter_context(engine.connect()).invalidate()  # must free its pool slot
                 held.enter_context(engine.connect())
         assert api.get("/subscriptions", status=503)["code"] == "database_unavailable"
