@@ -42,7 +42,7 @@ SLOW_TO_SAVE = f"{NUMBERS}.all(a, {NUMBERS}.all(b, {NUMBERS}.all(c, {NUMBERS}.al
 PORTAL_PAGES = ("subscriptions", "events", "docs")
 API_PAGES = ("subscriptions", "deliveries")
 IS_IDLE = """
-SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS (SELECT FROM webhook_tenant_outbox)
+SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox)
    AND NOT EXISTS (SELECT FROM webhook_deliveries d
                      JOIN webhook_subscriptions s ON s.id = d.subscription_id
                     WHERE d.next_attempt_at IS NOT NULL AND s.state = 'active')"""

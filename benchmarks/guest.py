@@ -36,7 +36,7 @@ PUBLISH = (
     " {}, tenant => 'acme');"
 )
 PAY = f"BEGIN;\nINSERT INTO invoices DEFAULT VALUES;\n{PUBLISH.format(RANDOM_KEY)}\nCOMMIT;"
-PENDING = """SELECT EXISTS (SELECT FROM webhook_outboxes)
+PENDING = """SELECT EXISTS (SELECT FROM webhook_tenant_outbox)
                  OR EXISTS (SELECT FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL)"""
 
 Figures = dict[str, float]
@@ -186,7 +186,7 @@ def aged(site: Site) -> Figures:
     wal = "SELECT (pg_current_wal_insert_lsn() - '0/0')::float8"
     disk = "SELECT pg_database_size(current_database())"
     # Without a MAC, like a new key. Longer rows would leave room for one new key in every page.
-    fill = """INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id)
+    fill = """INSERT INTO webhook_idempotency_keys (key, tenant, event_id)
               SELECT gen_random_uuid(), 'acme', gen_random_uuid()
                 FROM generate_series(1, 2000000)"""
     site.conn.execute(fill)

@@ -74,7 +74,6 @@ class Day:
     events: list[bytes] = field(default_factory=list)
     payloads: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
-    tenant_keys: list[bytes] = field(default_factory=list)
     deliveries: list[bytes] = field(default_factory=list)
     trail: list[bytes] = field(default_factory=list)
     fenced: list[bytes] = field(default_factory=list)
@@ -144,10 +143,8 @@ class Writer:
             text("producer"), timestamp(at), tenant,
         ))  # fmt: skip
         day.payloads.append(row(uuid(id_), text(key_id), bytea(sealed)))
-        if key is not NULL and tenant is not NULL:
-            day.tenant_keys.append(row(key, tenant, uuid(id_)))
-        elif key is not NULL:
-            day.keys.append(row(key, uuid(id_)))
+        if key is not NULL:
+            day.keys.append(row(key, text("") if tenant is NULL else tenant, uuid(id_)))
         event = uuid(id_) + text(event_type) + bigint(self.position)
         sealed_at = at + 4000 + int(rng.random() * 26_000)
         for sub in customer:
@@ -169,8 +166,7 @@ def _copy_day(conn: Connection[Any], day: Day) -> None:
     with conn.transaction():
         copy(conn, "webhook_events", _EVENT_COLUMNS, day.events)
         copy(conn, "webhook_payloads", "event_id key_id sealed", day.payloads)
-        copy(conn, "webhook_idempotency_keys", "key event_id", day.keys)
-        copy(conn, "webhook_tenant_idempotency_keys", "key tenant event_id", day.tenant_keys)
+        copy(conn, "webhook_idempotency_keys", "key tenant event_id", day.keys)
         copy(conn, "webhook_deliveries", history_rows.DELIVERY_COLUMNS, day.deliveries)
         copy(conn, "webhook_delivery_attempts", history_rows.TRAIL_COLUMNS, day.trail)
         copy(conn, "webhook_fenced_writes", FENCED_COLUMNS, day.fenced)
@@ -447,7 +443,9 @@ def _mark_rolled_up(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         " begun_at = to_timestamp(%s), as_of = to_timestamp(%s), folded_upto = to_timestamp(%s)",
         (plan.start / 1e6, plan.until / 1e6, writer.folded_upto / 1e6),
     )
-    conn.execute(f"ALTER TABLE webhook_outbox ALTER COLUMN id RESTART WITH {writer.position + 1}")
+    conn.execute(
+        f"ALTER TABLE webhook_tenant_outbox ALTER COLUMN id RESTART WITH {writer.position + 1}"
+    )
 
 
 def fetch_row(conn: Connection[Any], statement: str, *params: object) -> tuple[Any, ...]:

@@ -100,9 +100,7 @@ _TENANTS: Final[Mapping[str, LiteralString]] = {
 _DEAD_OF_TENANT: Final = """
 SELECT id, event_id, subscription_id FROM webhook_deliveries
  WHERE tenant = %s AND dead_at IS NOT NULL AND discarded_at IS NULL ORDER BY dead_at DESC LIMIT 1"""
-_KEY: Final = """
-SELECT key FROM webhook_idempotency_keys
- UNION ALL SELECT key FROM webhook_tenant_idempotency_keys LIMIT 1"""
+_KEY: Final = "SELECT key FROM webhook_idempotency_keys LIMIT 1"
 _SIGNERS: Final = "SELECT id FROM webhook_subscriptions WHERE signature_scheme = 'ed25519' LIMIT 1"
 _REPLAYS: Final = "SELECT id FROM webhook_replays ORDER BY requeued DESC LIMIT %(each)s"
 _DISCARDS: Final = "SELECT id FROM webhook_discards LIMIT %(each)s"

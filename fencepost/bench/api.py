@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, Final
 
-from psycopg import Connection, sql
+from psycopg import Connection
 
 from fencepost.bench import machine
 from fencepost.bench.caller import ApiCaller
@@ -124,8 +124,7 @@ class _ApiBenchmark:
         if part == "http":
             self._wait_until(f"{count} webhooks", lambda: arrivals() >= count)
         else:
-            outbox = "webhook_tenant_outbox" if plan.has_tenant else "webhook_outbox"
-            query = sql.SQL(_SQL.find_event_in_outbox).format(outbox=sql.Identifier(outbox))
+            query = _SQL.find_event_in_outbox
             self._wait_until("the fan-out", lambda: self.conn.execute(query).fetchone() is None)
         return count, ()
 

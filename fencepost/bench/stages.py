@@ -40,7 +40,7 @@ _STAGE_BY_PURPOSE: Final = {
 
 _STAGE_BY_TABLE: Final = {
     "webhook_events": "publishing",
-    "webhook_tenant_idempotency_keys": "publishing",
+    "webhook_idempotency_keys": "publishing",
     "webhook_payloads": "fan-out",
     "webhook_references": "fan-out",
     "webhook_hashed_references": "fan-out",

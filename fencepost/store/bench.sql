@@ -76,7 +76,7 @@ SELECT w.p[1] AS wait_p50, w.p[2] AS wait_p95, w.p[3] AS wait_p99, w.i[1] AS ing
 SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED' ORDER BY id OFFSET %(place)s LIMIT 1;
 
 -- name: find_event_in_outbox
-SELECT id FROM {outbox} LIMIT 1;
+SELECT id FROM webhook_tenant_outbox LIMIT 1;
 
 -- name: count_published_and_delivered
 -- The lower bound on the id skips the old events that add_old_events inserted.
@@ -114,7 +114,7 @@ events AS (
 keys AS (
     -- Store the idempotency keys without a MAC of the event, like newly published keys.
     -- With longer rows, every index page would be left with room for one new key, which would skew the benchmark.
-    INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
+    INSERT INTO webhook_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
 INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
@@ -175,7 +175,7 @@ SELECT count(*) FROM pg_stat_activity
 SELECT bool_and(read_at IS NOT NULL) FROM webhook_sources;
 
 -- name: are_bursts_relayed
-SELECT bool_and((s.caught_up_at > m.relayed_at) IS TRUE) AND NOT EXISTS (SELECT FROM webhook_outboxes)
+SELECT bool_and((s.caught_up_at > m.relayed_at) IS TRUE) AND NOT EXISTS (SELECT FROM webhook_tenant_outbox)
   FROM webhook_sources s JOIN webhook_source_marks m ON m.source_id = s.id;
 
 -- name: remove_sources
@@ -188,7 +188,7 @@ SELECT lastval();
 SELECT true FROM fencepost_outbox WHERE id = %(id)s AND relayed_at IS NULL;
 
 -- name: has_waiting_events
-SELECT EXISTS (SELECT FROM webhook_outboxes);
+SELECT EXISTS (SELECT FROM webhook_tenant_outbox);
 
 -- name: install_movable_clock
 -- The offset is in a sequence, because replacing the function at each step would discard every cached plan.
@@ -242,7 +242,7 @@ SELECT a.application_name, coalesce(w.wal_bytes, 0)::float8 / 1000
  WHERE a.datname = current_database();
 
 -- name: read_table_sizes
--- The outboxes are left out: their size follows the longest queue, not the number of events kept.
+-- The outbox is left out: its size follows the longest queue, not the number of events kept.
 SELECT relname, pg_total_relation_size(oid)
   FROM pg_class
  WHERE relkind = 'r' AND starts_with(relname, 'webhook_') AND relname !~ 'outbox$';

@@ -114,9 +114,7 @@ d.attempt_count <= %(f_max_attempts)s
  AND coalesce(d.dead_at, d.updated_at) >= d.created_at + %(f_min_ms)s * interval '1 millisecond')
 
 -- name: find_events_by_key_or_ref
-SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
-UNION ALL
-SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {of_tenants}
+SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s AND {of_tenants}
 UNION ALL
 -- One hash at a time: before version 17, PostgreSQL may use the index for the array of buckets alone.
 SELECT k.event_id FROM unnest(%(f_q_hashes)s::uuid[]) AS h(hash)

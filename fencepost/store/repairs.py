@@ -37,13 +37,14 @@ def describe_damage(
     conn: Connection[Any], schema: str, revision: str, target: str
 ) -> tuple[str, str] | None:
     """Return the damage that no migration to ``target`` can repair, and what to do about it."""
-    if fetch_value(conn, _SQL.is_outbox_missing):
+    tables_due = list_table_names(revision)
+    if "webhook_tenant_outbox" in tables_due and fetch_value(conn, _SQL.is_outbox_missing):
         return (
-            "the outbox tables are missing, as after a restore on a server without lz4",
+            "the outbox is missing, as after a restore on a server without lz4",
             "dump with pg_dump --no-toast-compression, and restore into an empty database",
         )
     # Before 0.5.0, some tables had no primary key.
-    ours = {"ours": list_table_names(revision)}
+    ours = {"ours": tables_due}
     keyless = _SQL.list_tables_without_primary_key
     if revision >= "0103" and (tables := fetch_column(conn, keyless, ours)):
         return (

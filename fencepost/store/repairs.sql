@@ -35,7 +35,7 @@ SELECT format('ALTER TABLE %s ENABLE %s TRIGGER %I', c.oid::regclass, m.mode, t.
  WHERE t.tgname ^@ 'webhook_' AND t.tgenabled::text <> left(m.mode, 1)
 
 -- name: is_outbox_missing
-SELECT {our_table('webhook_events')} IS NOT NULL AND {our_table('webhook_outbox')} IS NULL;
+SELECT {our_table('webhook_events')} IS NOT NULL AND {our_table('webhook_tenant_outbox')} IS NULL;
 
 -- name: list_tables_without_primary_key
 SELECT c.relname::text

@@ -232,7 +232,7 @@ def _detect_installed_revision(conn: Connection[Any], schema: str) -> str | None
         take_role(conn, "owner", schema)
         current = current_revision(conn)
     current = current or revision_from_pg_catalog(conn)
-    if current is None and fetch_value(conn, "SELECT to_regclass('webhook_outbox')"):
+    if current is None and fetch_value(conn, "SELECT to_regclass('webhook_events')"):
         raise SchemaError(
             "This schema has no revision: it comes from a schema-only dump of a version before"
             " 0.4.0. Run `fencepost migrate` on the original, and dump that again."
@@ -422,6 +422,7 @@ def _run_pending_migrations(
     from sqlalchemy.exc import DBAPIError
 
     granted: dict[objects.SchemaObject, Sequence[str]] = {}  # with the columns that each had then
+    addresses_in_use = {each.address for each in in_use}  # a view may stand in for a table
 
     def open_connection() -> Connection[Any]:
         conn = connect_without_role(url)
@@ -442,7 +443,8 @@ def _run_pending_migrations(
                 grants.restore_grants(driver_conn, installed)
             else:
                 changed = [each for each in installed if granted.get(each) != each.columns]
-                grants.restore_grants(driver_conn, changed, spared=in_use)
+                spared = [each for each in changed if each.address in addresses_in_use]
+                grants.restore_grants(driver_conn, changed, spared=spared)
                 granted.update((each, each.columns) for each in changed)
             without_roles.hide_tables(driver_conn, schema, installed)
 

@@ -89,9 +89,6 @@ BEGIN
     END IF;
     IF clear_refs IS NOT NULL OR sealed_refs IS NOT NULL THEN
         INSERT INTO webhook_references (event_id, clear, sealed) VALUES (new_id, clear_refs, sealed_refs);
-    ELSIF tenant IS NULL AND subscription IS NULL THEN
-        INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, payload, moment);
-        RETURN;
     END IF;
     INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at) VALUES (new_id, tenant, payload, moment);
 END $$;

@@ -29,7 +29,6 @@ SELECT e.id, e.event_type, e.tenant, e.created_at
   FROM webhook_events e
  WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL
    AND (e.event_type NOT LIKE 'fencepost.%' OR e.event_type LIKE 'fencepost.app.%')
-   AND NOT EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id)
    AND NOT EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = e.id)
    AND NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = e.id)
    AND NOT EXISTS (SELECT FROM webhook_tenants t WHERE t.id = e.tenant AND t.removed_at IS NOT NULL)
@@ -109,7 +108,7 @@ BEGIN
             'event_types', s.event_types, 'managed', s.managed, 'metadata', s.metadata)))::text, 'UTF8');
     INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at)
     VALUES (new_id, event_type, 'application/json', octet_length(body), 'fencepost', 'fan-out', moment);
-    INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, body, moment);
+    INSERT INTO webhook_tenant_outbox (event_id, payload, created_at) VALUES (new_id, body, moment);
 END $$;
 
 CREATE FUNCTION webhook_tell_of_endpoint() RETURNS trigger

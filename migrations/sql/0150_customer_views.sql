@@ -32,10 +32,9 @@ BEGIN
             ('webhook_references', is_not_withheld, NULL),
             ('webhook_hashed_references', is_not_withheld, NULL),
             ('webhook_reference_hashes', is_not_withheld, NULL),
-            ('webhook_tenant_idempotency_keys', is_not_withheld, NULL),
+            ('webhook_idempotency_keys', is_not_withheld, NULL),
             -- These keep their rows, which an erasure must delete and the backlog must count.
             ('webhook_payloads', NULL, 'sealed'),
-            ('webhook_outboxes', NULL, 'payload'),
             ('webhook_tenant_outbox', NULL, 'payload')) AS v(name, condition, masked)
           JOIN pg_class c ON c.oid = v.name::regclass
     LOOP

@@ -32,7 +32,7 @@ SELECT e.id AS event_id, f.created_at IS NOT NULL AS is_mismatch
             WHEN e.sealed_by = 'producer' AND (t.updated_at <= e.created_at OR t.updated_at > f.created_at) IS NOT TRUE THEN false
             ELSE f.created_at IS NOT NULL
                  OR (SELECT true FROM webhook_unchecked_events u WHERE u.event_id = e.id)
-                 OR (SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) END;
+                 OR (SELECT true FROM webhook_tenant_outbox o WHERE o.event_id = e.id LIMIT 1) END;
 
 CREATE VIEW webhook_withheld_events AS
 SELECT e.id AS event_id

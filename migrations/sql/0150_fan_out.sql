@@ -14,16 +14,12 @@ CREATE OR REPLACE FUNCTION webhook_fan_out(
     AS $$
 #variable_conflict use_column
 DECLARE
-    of_tenants bigint;   -- how many of the events are in each outbox
-    plain bigint := 0;
-    tenant_rows tid[];   -- and where, which their locks keep true
-    plain_rows tid[];
+    outbox_rows tid[];   -- their locks keep these true
     held_types text[];
     may_defer boolean;
     discarded uuid[];
     unmarked uuid[];
-    plain_keys text[];   -- by the events' places
-    tenant_keys text[];
+    keys text[];   -- by the events' places
     key_tenants text[];
 BEGIN
     deliveries := 0;
@@ -34,21 +30,15 @@ BEGIN
         RETURN;
     END IF;
     -- The id must match too, because positions repeat after a restore or a failover.
-    SELECT count(*), array_agg(o.ctid) INTO of_tenants, tenant_rows
+    SELECT coalesce(array_agg(o.ctid), '{}') INTO outbox_rows
       FROM (SELECT unnest(positions), unnest(event_ids)) AS i(id, event_id)
      CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_tenant_outbox o
                           WHERE o.id = i.id AND o.event_id = i.event_id FOR UPDATE SKIP LOCKED) o;
-    IF of_tenants < cardinality(positions) THEN
-        SELECT count(*), array_agg(o.ctid) INTO plain, plain_rows
-          FROM (SELECT unnest(positions), unnest(event_ids)) AS i(id, event_id)
-         CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_outbox o
-                              WHERE o.id = i.id AND o.event_id = i.event_id FOR UPDATE SKIP LOCKED) o;
-        IF of_tenants + plain < cardinality(positions) THEN
-            outcome := CASE WHEN (SELECT count(*) FROM webhook_outboxes o WHERE o.event_id = ANY (event_ids)) < cardinality(event_ids)
-                            THEN 'taken' ELSE 'locked' END;
-            RETURN NEXT;
-            RETURN;
-        END IF;
+    IF cardinality(outbox_rows) < cardinality(positions) THEN
+        outcome := CASE WHEN (SELECT count(*) FROM webhook_tenant_outbox o WHERE o.event_id = ANY (event_ids)) < cardinality(event_ids)
+                        THEN 'taken' ELSE 'locked' END;
+        RETURN NEXT;
+        RETURN;
     END IF;
 
     held_types := webhook_held_types();
@@ -145,12 +135,7 @@ BEGIN
     IF discarded IS NOT NULL THEN
         PERFORM webhook_apply_discard_rules(discarded);
     END IF;
-    IF plain > 0 THEN
-        DELETE FROM webhook_outbox o WHERE o.ctid = ANY (plain_rows);
-    END IF;
-    IF of_tenants > 0 THEN
-        DELETE FROM webhook_tenant_outbox o WHERE o.ctid = ANY (tenant_rows);
-    END IF;
+    DELETE FROM webhook_tenant_outbox o WHERE o.ctid = ANY (outbox_rows);
 
     IF num_nonnulls(VARIADIC payloads) > 0 THEN
         INSERT INTO webhook_payloads (event_id, key_id, sealed)
@@ -158,10 +143,9 @@ BEGIN
          WHERE i.sealed IS NOT NULL;
 
         SELECT array_agg(i.id) FILTER (WHERE e.sealed_by IS NULL),
-               array_agg(CASE WHEN e.tenant IS NULL AND i.mac IS NOT NULL THEN e.idempotency_key END),
-               array_agg(CASE WHEN e.tenant IS NOT NULL AND i.mac IS NOT NULL THEN e.idempotency_key END),
-               array_agg(e.tenant)
-          INTO unmarked, plain_keys, tenant_keys, key_tenants
+               array_agg(CASE WHEN i.mac IS NOT NULL THEN e.idempotency_key END),
+               array_agg(coalesce(e.tenant, ''))
+          INTO unmarked, keys, key_tenants
           FROM (SELECT unnest(event_ids), unnest(macs)) AS i(id, mac)
           LEFT JOIN LATERAL (SELECT e.sealed_by, e.tenant, e.idempotency_key
                                FROM webhook_events e WHERE e.id = i.id OFFSET 0) e ON true;
@@ -171,16 +155,10 @@ BEGIN
     END IF;
     -- The MAC lets a later publish detect a different payload under the same idempotency key. With a join on the key or
     -- a plain condition on the tenant, a plan that was made for an empty table could read all keys, or all of a tenant's.
-    IF num_nonnulls(VARIADIC plain_keys) > 0 THEN
+    IF num_nonnulls(VARIADIC keys) > 0 THEN
         UPDATE webhook_idempotency_keys k SET mac = i.mac
-          FROM (SELECT unnest(event_ids), unnest(macs), unnest(plain_keys)) AS i(id, mac, key)
-         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_idempotency_keys t WHERE t.key = i.key OFFSET 0) t
-         WHERE t.event_id = i.id AND k.ctid = t.ctid AND k.mac IS NULL;
-    END IF;
-    IF num_nonnulls(VARIADIC tenant_keys) > 0 THEN
-        UPDATE webhook_tenant_idempotency_keys k SET mac = i.mac
-          FROM (SELECT unnest(event_ids), unnest(macs), unnest(tenant_keys), unnest(key_tenants)) AS i(id, mac, key, tenant)
-         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_tenant_idempotency_keys t
+          FROM (SELECT unnest(event_ids), unnest(macs), unnest(keys), unnest(key_tenants)) AS i(id, mac, key, tenant)
+         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_idempotency_keys t
                               WHERE (t.key, t.tenant) >= (i.key, i.tenant) ORDER BY t.key, t.tenant LIMIT 1) t
          WHERE i.key IS NOT NULL AND t.event_id = i.id AND k.ctid = t.ctid AND k.mac IS NULL;
     END IF;

@@ -15,8 +15,6 @@ DECLARE
     checked uuid;
     checked_tenant text;
     is_allowed boolean;
-    plain integer[];   -- those that version 0.2 fans out correctly
-    others integer[];
 BEGIN
     places := '{}';
     SELECT concat((SELECT v.version FROM webhook_catalogue_version v),
@@ -42,21 +40,11 @@ BEGIN
             CONTINUE WHEN fencepost_address_fault(tenants[n], NULL, NULL) IS NOT NULL;
         END IF;
         IF idempotency_keys[n] IS NOT NULL THEN
-            IF tenants[n] IS NULL THEN
-                INSERT INTO webhook_idempotency_keys (key, event_id, mac)
-                VALUES (idempotency_keys[n], event_ids[n], macs[n]) ON CONFLICT DO NOTHING;
-            ELSE
-                INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac)
-                VALUES (idempotency_keys[n], tenants[n], event_ids[n], macs[n]) ON CONFLICT DO NOTHING;
-            END IF;
+            INSERT INTO webhook_idempotency_keys (key, tenant, event_id, mac)
+            VALUES (idempotency_keys[n], coalesce(tenants[n], ''), event_ids[n], macs[n]) ON CONFLICT DO NOTHING;
             CONTINUE WHEN NOT FOUND;
         END IF;
         places := places || n;
-        IF tenants[n] IS NULL AND refs[n] IS NULL THEN
-            plain := plain || n;
-        ELSE
-            others := others || n;
-        END IF;
     END LOOP;
 
     INSERT INTO webhook_events
@@ -67,14 +55,9 @@ BEGIN
       FROM unnest(places) n;
     INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT event_ids[n], key_ids[n], payloads[n] FROM unnest(places) n;
     IF num_nonnulls(VARIADIC refs) > 0 THEN
-        INSERT INTO webhook_references (event_id, sealed) SELECT event_ids[n], refs[n] FROM unnest(others) n WHERE refs[n] IS NOT NULL;
+        INSERT INTO webhook_references (event_id, sealed) SELECT event_ids[n], refs[n] FROM unnest(places) n WHERE refs[n] IS NOT NULL;
     END IF;
-    IF plain IS NOT NULL THEN
-        INSERT INTO webhook_outbox (event_id, created_at) SELECT event_ids[n], moment FROM unnest(plain) n;
-    END IF;
-    IF others IS NOT NULL THEN
-        INSERT INTO webhook_tenant_outbox (event_id, tenant, created_at) SELECT event_ids[n], tenants[n], moment FROM unnest(others) n;
-    END IF;
+    INSERT INTO webhook_tenant_outbox (event_id, tenant, created_at) SELECT event_ids[n], tenants[n], moment FROM unnest(places) n;
 END
 $$;
 
@@ -109,7 +92,7 @@ BEGIN
                    WITH ORDINALITY AS r(id, type, content_type, key, size, tenant, subscription, n)
             OFFSET 0
         )
-        SELECT c.n, c.is_stored, (SELECT k.mac FROM webhook_tenant_idempotency_keys k WHERE k.key = c.key AND k.tenant = c.tenant),
+        SELECT c.n, c.is_stored, (SELECT k.mac FROM webhook_idempotency_keys k WHERE k.key = c.key AND k.tenant = c.tenant),
                CASE WHEN NOT c.is_stored THEN c.fault END
           FROM checked c WHERE c.is_stored OR c.fault IS NOT NULL
     LOOP

@@ -1,9 +1,13 @@
 """The last step to 0.9.0: it shuts out earlier workers and dashboards, and drops what they used.
 
 Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, bulk actions, the environment
-and their views, and on the view of the rollups' progress, for catalog changes.
+and their views, on the view of the rollups' progress, and at the end on the outboxes and the
+idempotency keys, for catalog changes.
 """
 
+from alembic import context
+
+from fencepost.store.installation.transactions import wait_for_open_transactions
 from fencepost.store.schema import execute_in_views, execute_sql, state_lists
 
 revision = "0150"
@@ -12,10 +16,15 @@ down_revision = "0149"
 
 def upgrade() -> None:
     """Rows and functions come first, because changing them blocks no publisher."""
+    # A publisher must not be left inside a function that names what is dropped here. So earlier
+    # revisions replace such functions, and their callers are waited for.
+    if not context.config.attributes["is_new"]:
+        wait_for_open_transactions(execute_sql())
     execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0150_retry_statuses.sql")
     execute_sql("0150_errors.sql")
     execute_sql("0150_fan_out.sql")
+    execute_sql("0150_retention.sql")
     execute_sql("0150_publishing.sql")
     execute_sql("0150_functions.sql", "0150_fleet.sql", "0150_transactions.sql")
     execute_in_views("0150_token_views.sql")
@@ -36,3 +45,5 @@ def upgrade() -> None:
     execute_in_views("0150_outcome_views.sql")
     execute_sql("0150_managed.sql")
     execute_sql("0150_app_events.sql")
+    execute_in_views("0150_twin_views.sql")
+    execute_sql("0150_twins.sql")

@@ -53,7 +53,7 @@ def in_python(sending, keyring, payload):
 def dead_letters(sending):
     """Wait until nothing is unfinished, and return the dead letters' events and errors."""
     unfinished = (
-        "SELECT FROM webhook_outboxes"
+        "SELECT FROM webhook_tenant_outbox"
         " UNION ALL SELECT FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
     )
     eventually(lambda: not sending.db.execute(unfinished).rowcount, within=60)
@@ -62,7 +62,7 @@ def dead_letters(sending):
 
 
 def await_background_checks(sending):
-    waiting = "SELECT FROM webhook_outboxes UNION ALL SELECT FROM webhook_unchecked_events"
+    waiting = "SELECT FROM webhook_tenant_outbox UNION ALL SELECT FROM webhook_unchecked_events"
     eventually(lambda: not sending.db.execute(waiting).rowcount, within=60)
 
 

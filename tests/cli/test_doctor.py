@@ -103,7 +103,7 @@ def test_stale_outbox_event_and_long_expired_lease_are_problems(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
     owner.execute(
-        "INSERT INTO webhook_outbox (event_id, payload, created_at)"
+        "INSERT INTO webhook_tenant_outbox (event_id, payload, created_at)"
         " VALUES (gen_random_uuid(), '', fencepost_now() - interval '5 minutes')"
     )
     delivery_id = make_deliveries(owner, make_subscription(owner))[0]
@@ -196,7 +196,7 @@ def test_long_transaction_and_missing_stats_privilege_are_reported(
     [
         ("its guards are on", "DROP TRIGGER webhook_deliveries_legal_move ON webhook_deliveries"),
         ("workers: 1 alive", "UPDATE webhook_workers SET trouble = 'the key is away'"),
-        ("grants are as declared", "DROP TABLE webhook_outbox, webhook_tenant_outbox CASCADE"),
+        ("grants are as declared", "DROP TABLE webhook_tenant_outbox CASCADE"),
     ],
 )
 def test_an_ok_line_goes_when_it_is_false(fencepost, owner, line, change):
@@ -212,7 +212,7 @@ def test_an_ok_line_goes_when_it_is_false(fencepost, owner, line, change):
 @pytest.mark.parametrize(
     ("damage", "says"),
     [
-        ("DROP TABLE webhook_outbox, webhook_tenant_outbox CASCADE", "--no-toast-compression"),
+        ("DROP TABLE webhook_tenant_outbox CASCADE", "--no-toast-compression"),
         (
             "ALTER TABLE webhook_mail DROP CONSTRAINT webhook_mail_pkey",
             "no primary key: webhook_mail",

@@ -33,19 +33,19 @@ def test_dead_rows_and_index_bloat_are_reported_with_working_fixes(
 ) -> None:
     monkeypatch.setattr(checks, "MAX_INDEX_BLOAT_BYTES", 1024**2)
     # An ANALYZE that overlaps the DELETE would overwrite its count of dead rows.
-    owner.execute("ALTER TABLE webhook_outbox SET (autovacuum_enabled = off)")
+    owner.execute("ALTER TABLE webhook_tenant_outbox SET (autovacuum_enabled = off)")
     with psycopg.connect(superuser_url) as reader:
         reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        reader.execute("SELECT FROM webhook_outbox")
+        reader.execute("SELECT FROM webhook_tenant_outbox")
         owner.execute(
-            "INSERT INTO webhook_outbox (event_id, payload, created_at)"
+            "INSERT INTO webhook_tenant_outbox (event_id, payload, created_at)"
             " SELECT gen_random_uuid(), '', fencepost_now() FROM generate_series(1, %s)",
             (ROWS,),
         )
-        owner.execute("DELETE FROM webhook_outbox")
+        owner.execute("DELETE FROM webhook_tenant_outbox")
         owner.execute("SELECT pg_stat_force_next_flush()")
         (found,) = findings(fencepost, allow_networks=None)
-        assert f"public.webhook_outbox has {ROWS:,} dead rows and 0 live ones" in found
+        assert f"public.webhook_tenant_outbox has {ROWS:,} dead rows and 0 live ones" in found
         owner.execute(found.rpartition("then: ")[2])
         assert findings(fencepost, allow_networks=None) == [found], "the snapshot blocks VACUUM"
     owner.execute("SET ROLE fencepost_owner")
@@ -54,9 +54,9 @@ def test_dead_rows_and_index_bloat_are_reported_with_working_fixes(
     swollen = findings(fencepost, allow_networks=None)
     assert swollen
     for found in swollen:
-        assert "the index public.webhook_outbox_" in found
+        assert "the index public.webhook_tenant_outbox_" in found
         fix = found.rpartition("Fix: ")[2]
-        assert fix.startswith("REINDEX INDEX CONCURRENTLY public.webhook_outbox_")
+        assert fix.startswith("REINDEX INDEX CONCURRENTLY public.webhook_tenant_outbox_")
         owner.execute(fix)
     assert findings(fencepost, allow_networks=None) == []
 

@@ -117,7 +117,7 @@ def test_list_shows_which_data_still_needs_an_old_key(
     store_payload(owner)
     mac = Keyring.parse(OLD).compute_mac("a")
     owner.execute(
-        "INSERT INTO webhook_idempotency_keys VALUES ('k', gen_random_uuid(), %s)", (mac,)
+        "INSERT INTO webhook_idempotency_keys VALUES ('k', '', gen_random_uuid(), %s)", (mac,)
     )
     old, new = OLD.partition(":")[0], NEW.partition(":")[0]
 

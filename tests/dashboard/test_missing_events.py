@@ -765,7 +765,7 @@ def test_event_relayed_after_settling_is_mailed_as_missing_and_can_be_sent(
     records.conn.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     records.conn.execute(
         "UPDATE webhook_events e SET relayed_at = e.created_at, created_at = p.created_at"
-        " FROM webhook_events p, webhook_outboxes o WHERE p.id = %s AND e.id = o.event_id",
+        " FROM webhook_events p, webhook_tenant_outbox o WHERE p.id = %s AND e.id = o.event_id",
         (passed,),
     )
     records.conn.execute("INSERT INTO webhook_source_marks VALUES (gen_random_uuid(), 1, 'a')")
@@ -824,7 +824,7 @@ def test_send_missing_keeps_an_ordered_subscriptions_order(
         for number in range(10):
             api.publish("a.b", b"%d" % number)
         (incident,) = eventually(lambda: api.get("/incidents")["data"])
-        eventually(lambda: not records.value("SELECT count(*) FROM webhook_outboxes"))
+        eventually(lambda: not records.value("SELECT count(*) FROM webhook_tenant_outbox"))
         press(operator, f"/incidents/{incident['id']}")
         api.publish("a.b", b"10")
         assert [int(each.body) for each in shop.wait_for(12)] == [0, *range(11)]

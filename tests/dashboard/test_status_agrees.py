@@ -30,7 +30,7 @@ def test_only_the_applications_events_count_as_waiting(viewer, records, event_ty
     records.beat()
     event = records.value("SELECT webhook_publish('a.b', '{}')")
     conn.execute("UPDATE webhook_events SET event_type = %s WHERE id = %s", (event_type, event))
-    conn.execute("UPDATE webhook_outbox SET created_at = created_at - interval '5 minutes'")
+    conn.execute("UPDATE webhook_tenant_outbox SET created_at = created_at - interval '5 minutes'")
     assert ("Events are waiting for fan-out" in viewer.get("/overview").text) is is_late
     assert ("outbox" in doctors_problems(conn)) is is_late
     assert (AlertKind.QUEUE_OLD in alerts(conn)) is is_late

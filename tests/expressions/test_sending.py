@@ -32,7 +32,7 @@ from support.workers import SteppedWorker
 URL = "https://example.com/"
 LARGE = 'event.type.startsWith("invoice.") && payload.total > 100'
 HAS_WORK = (
-    "SELECT EXISTS (SELECT FROM webhook_outboxes)"
+    "SELECT EXISTS (SELECT FROM webhook_tenant_outbox)"
     " OR EXISTS (SELECT FROM webhook_deliveries WHERE next_attempt_at <= fencepost_now())"
 )
 ENDLESS = "payload.all(a, payload.all(b, payload.all(c, a + b + c >= 0)))"

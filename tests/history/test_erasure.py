@@ -86,7 +86,7 @@ def test_event_cannot_be_erased_before_fan_out(db: Connection[Any]) -> None:
     (event,) = publish(db, "a.b")
     with pytest.raises(ConflictError, match="not been fanned out"):
         erase(db, event)
-    assert count(db, "outbox") == 1
+    assert count(db, "tenant_outbox") == 1
 
 
 def test_erasing_an_unknown_event_raises_not_found(db: Connection[Any]) -> None:

@@ -217,7 +217,7 @@ def test_retention_speeds_up_and_doctor_warns_only_when_far_behind(db, step):
 
 def test_plans_made_for_empty_tables_read_only_the_batch(db, keyring):
     db.execute("ANALYZE webhook_events, webhook_deliveries, webhook_delivery_attempts")
-    db.execute("ANALYZE webhook_tenant_idempotency_keys, webhook_payloads, webhook_references")
+    db.execute("ANALYZE webhook_idempotency_keys, webhook_payloads, webhook_references")
     expire(db)
     db.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
     make_subscription(db, tenant="acme")

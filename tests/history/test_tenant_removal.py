@@ -25,7 +25,7 @@ from support.waiting import eventually
 
 PUBLISH = """SELECT webhook_publish('a.b', '{}', idempotency_key => %s, tenant => %s,
                                     refs => '{"order": "4711"}')"""
-TABLES = ("payloads", "references", "reference_hashes", "tenant_idempotency_keys")
+TABLES = ("payloads", "references", "reference_hashes", "idempotency_keys")
 
 
 def publish(records, key, tenant="acme"):

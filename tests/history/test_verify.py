@@ -237,8 +237,11 @@ CORRUPTIONS = [
     ),
     ("tenants", "UPDATE webhook_events SET tenant = 'acme'"),
     ("tenants", "UPDATE webhook_deliveries SET tenant = 'acme' WHERE id = '{well}'"),
-    ("outbox", "DELETE FROM webhook_events WHERE id IN (SELECT event_id FROM webhook_outbox)"),
-    ("outbox", "UPDATE webhook_outbox SET payload = NULL"),
+    (
+        "outbox",
+        "DELETE FROM webhook_events WHERE id IN (SELECT event_id FROM webhook_tenant_outbox)",
+    ),
+    ("outbox", "UPDATE webhook_tenant_outbox SET payload = NULL"),
     (
         "sums",
         """

@@ -29,7 +29,7 @@ KEYS_OF_HISTORY = {
     "webhook_operator_actions": "id",
 }
 UNFINISHED = """
-    SELECT 1 FROM webhook_outboxes
+    SELECT 1 FROM webhook_tenant_outbox
     UNION ALL SELECT 1 FROM webhook_deliveries WHERE current_state IN ('LEASED', 'ATTEMPTED')"""
 
 

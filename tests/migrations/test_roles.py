@@ -24,7 +24,6 @@ WORKER = {
         "webhook_keyless_deliveries",
         "webhook_mail",
         "webhook_notices",
-        "webhook_outbox",
         "webhook_outcomes",
         "webhook_refused_rows",
         "webhook_releases",

@@ -177,7 +177,6 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_workers_admit": ("tests/worker/test_worker.py",),
     "webhook_tenant_outbox_doorbell": ("tests/worker/sending/fanout/test_notifications.py",),
     "webhook_subscriptions_flow": ("tests/worker/sending/leases/test_limits_and_order.py",),
-    "webhook_outbox_doorbell": ("tests/worker/sending/fanout/test_notifications.py",),
     "webhook_deliveries_replayed": ("tests/deliveries/bulk/test_replay_outcomes.py",),
     "webhook_replays_follow": ("tests/deliveries/bulk/test_replay_pacing.py",),
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),

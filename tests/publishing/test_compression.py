@@ -104,7 +104,7 @@ def test_postgresql_compresses_the_plaintext_payload_in_the_outbox(superuser):
     for tenant in (None, "acme"):
         superuser.execute("SELECT webhook_publish('a.b', %s, tenant => %s)", (invoice(), tenant))
     best = "SELECT min(m) FROM pg_settings, unnest(enumvals) m WHERE name ~ 'toast_compression'"
-    used = superuser.execute("SELECT pg_column_compression(payload) FROM webhook_outboxes")
+    used = superuser.execute("SELECT pg_column_compression(payload) FROM webhook_tenant_outbox")
     assert used.fetchall() == superuser.execute(best).fetchall() * 2
 
 

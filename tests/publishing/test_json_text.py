@@ -12,7 +12,7 @@ from fencepost.ndjson import parse_event_lines
 
 def from_sql(conn, text):
     conn.execute("SELECT webhook_publish_json('a.b', to_jsonb(%s::text))", [text])
-    return conn.execute("SELECT payload FROM webhook_outbox").fetchone()[0]
+    return conn.execute("SELECT payload FROM webhook_tenant_outbox").fetchone()[0]
 
 
 def from_batch(_conn, text):

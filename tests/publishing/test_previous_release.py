@@ -24,7 +24,7 @@ STORED = """
     SELECT e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.tenant, e.node,
            o.tenant, o.payload, p.key_id, p.sealed, r.clear, r.sealed
       FROM webhook_events e
-      JOIN webhook_outboxes o ON o.event_id = e.id
+      JOIN webhook_tenant_outbox o ON o.event_id = e.id
       LEFT JOIN webhook_payloads p ON p.event_id = e.id
       LEFT JOIN webhook_references r ON r.event_id = e.id
      ORDER BY o.id"""

@@ -77,7 +77,7 @@ def payload_of(url: str, keyring: Keyring, event_id: UUID) -> bytes:
             """SELECT e.event_type, e.content_type, e.payload_bytes, e.sealed_by,
                       o.payload, p.sealed
                  FROM webhook_events e
-                 JOIN webhook_outbox o ON o.event_id = e.id
+                 JOIN webhook_tenant_outbox o ON o.event_id = e.id
                  LEFT JOIN webhook_payloads p ON p.event_id = e.id
                 WHERE e.id = %s""",
             (event_id,),
@@ -153,7 +153,7 @@ def test_rollback_leaves_no_event_payload_or_idempotency_key(
 
     with pytest.raises(InterruptedError):
         change_your_mind()
-    for table in ("events", "payloads", "outbox", "idempotency_keys"):
+    for table in ("events", "payloads", "tenant_outbox", "idempotency_keys"):
         assert rows(url, f"SELECT FROM webhook_{table}") == []
     assert rows(url, "SELECT FROM orders") == []
 
@@ -199,14 +199,14 @@ def test_repeated_idempotency_key_returns_the_first_event_id(
     with library(url) as transaction:
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-1") == first
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-2") != first
-    assert len(rows(url, "SELECT FROM webhook_outbox")) == 2
+    assert len(rows(url, "SELECT FROM webhook_tenant_outbox")) == 2
 
 
 @pytest.mark.parametrize("name", sorted(libraries.LIBRARIES.keys() - {"sql"}))
 def test_sealed_payload_is_never_stored_in_plaintext(url: str, name: str) -> None:
     with libraries.LIBRARIES[name](url) as transaction:
         transaction.publish("order.paid", {"marker": "c1ear-text"}, idempotency_key="k")
-    for table in ("events", "payloads", "outbox", "idempotency_keys"):
+    for table in ("events", "payloads", "tenant_outbox", "idempotency_keys"):
         dump = str(rows(url, f"SELECT t::text FROM webhook_{table} t"))
         assert dump != "[]"
         assert "c1ear-text" not in dump

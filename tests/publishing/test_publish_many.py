@@ -31,7 +31,7 @@ def producer(keyring: Keyring) -> Producer:
 def stored(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
     """Open the payloads of the outbox, in its order."""
     rows = conn.execute(
-        "SELECT e.id, e.content_type, e.event_type, p.sealed FROM webhook_outbox o"
+        "SELECT e.id, e.content_type, e.event_type, p.sealed FROM webhook_tenant_outbox o"
         " JOIN webhook_events e ON e.id = o.event_id JOIN webhook_payloads p ON p.event_id = e.id"
         " ORDER BY o.id"
     ).fetchall()
@@ -50,7 +50,7 @@ def test_batch_stores_every_event_in_order(
     events[7] = NewEvent("file.stored", bytes(range(256)), "application/octet-stream")
     published = publish_event_batch(conn, events, producer=producer)
     assert stored(conn, keyring) == [event.payload for event in events]
-    ids = conn.execute("SELECT event_id FROM webhook_outbox ORDER BY id").fetchall()
+    ids = conn.execute("SELECT event_id FROM webhook_tenant_outbox ORDER BY id").fetchall()
     assert [(event.id, event.duplicate) for event in published] == [(id_, False) for (id_,) in ids]
 
 

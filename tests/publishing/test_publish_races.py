@@ -74,7 +74,7 @@ def test_concurrent_publishes_with_one_key_create_one_event(
             return UUID(str(row[0]))
 
     assert len(set(threads.map(attempt, range(AT_ONCE)))) == 1
-    assert count(db_url, "events") == count(db_url, "outbox") == 1
+    assert count(db_url, "events") == count(db_url, "tenant_outbox") == 1
 
 
 @pytest.mark.slow

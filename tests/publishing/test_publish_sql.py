@@ -70,12 +70,12 @@ def test_a_producer_publishes_and_may_do_nothing_else(producer: Connection[Any])
     event_id = only(producer, ACCEPTED)
     for statement in (
         "SELECT FROM webhook_events",
-        "SELECT FROM webhook_outbox",
+        "SELECT FROM webhook_tenant_outbox",
         "SELECT FROM webhook_payloads",
         "SELECT FROM webhook_idempotency_keys",
         "SELECT FROM webhook_subscriptions",
         "SELECT FROM webhook_publish_settings",
-        "INSERT INTO webhook_outbox (event_id) VALUES (gen_random_uuid())",
+        "INSERT INTO webhook_tenant_outbox (event_id) VALUES (gen_random_uuid())",
         "SELECT fencepost_take_in('{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', 'node')",
         "SELECT webhook_publish_test(NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)",
         "CREATE TABLE mine ()",
@@ -101,11 +101,15 @@ def test_publish_stores_the_event_outbox_row_and_idempotency_key(producer: Conne
         " only_subscription_id FROM webhook_events",
     )
     assert event == (event_id, "order.paid", "image/png", 2, "k", "shop@local", "fan-out", None)
-    assert only(producer, "SELECT event_id, payload FROM webhook_outbox") == (
+    assert only(producer, "SELECT event_id, payload FROM webhook_tenant_outbox") == (
         event_id,
         b"\x00\xff",
     )
-    assert only(producer, "SELECT * FROM webhook_idempotency_keys") == ("k", event_id, None)
+    assert only(producer, "SELECT key, event_id, mac FROM webhook_idempotency_keys") == (
+        "k",
+        event_id,
+        None,
+    )
     assert event_id.version == 7
 
 
@@ -116,7 +120,7 @@ def test_parameters_may_be_named(producer: Connection[Any]) -> None:
         " 'UTF8'), idempotency_key => 'k')",
     )
     assert isinstance(event_id, UUID)
-    assert as_owner(producer, "SELECT payload FROM webhook_outbox") == b'"\\u00e9"'
+    assert as_owner(producer, "SELECT payload FROM webhook_tenant_outbox") == b'"\\u00e9"'
 
 
 @pytest.mark.parametrize(
@@ -218,7 +222,7 @@ def test_empty_batch_returns_no_rows(producer: Connection[Any]) -> None:
 def test_repeated_idempotency_key_returns_the_first_event_id(producer: Connection[Any]) -> None:
     statement = "SELECT webhook_publish('a', '[1]', 'text/plain', 'k')"
     assert only(producer, statement) == only(producer, statement)
-    assert as_owner(producer, "SELECT count(*) FROM webhook_outbox") == 1
+    assert as_owner(producer, "SELECT count(*) FROM webhook_tenant_outbox") == 1
 
 
 @pytest.mark.parametrize(
@@ -232,7 +236,7 @@ def test_idempotency_conflict_raises_a_unique_violation(
     error = refusal(producer, f"SELECT webhook_publish({arguments}, 'k')")
     assert error.sqlstate == "23505"
     assert error.diag.constraint_name == "webhook_idempotency_keys_pkey"
-    assert as_owner(producer, "SELECT count(*) FROM webhook_outbox") == 1
+    assert as_owner(producer, "SELECT count(*) FROM webhook_tenant_outbox") == 1
 
 
 def test_sealed_publish_returns_the_first_id_and_mac_for_a_repeated_key(
@@ -273,7 +277,7 @@ def test_a_callers_search_path_changes_nothing(producer: Connection[Any]) -> Non
     producer.execute("RESET ROLE")
     producer.execute("CREATE SCHEMA trap AUTHORIZATION fencepost_producer")
     producer.execute("SET ROLE fencepost_producer")
-    producer.execute("CREATE TEMP TABLE webhook_outbox (event_id uuid, payload bytea)")
+    producer.execute("CREATE TEMP TABLE webhook_tenant_outbox (event_id uuid, payload bytea)")
     producer.execute("CREATE TABLE trap.webhook_events (id uuid)")
     producer.execute(
         "CREATE FUNCTION trap.fencepost_now() RETURNS timestamptz LANGUAGE plpgsql AS"
@@ -282,8 +286,8 @@ def test_a_callers_search_path_changes_nothing(producer: Connection[Any]) -> Non
     producer.execute("SET search_path = pg_temp, trap, pg_catalog, public")
     producer.execute(f"SET standard_conforming_strings = {unusual_strings(producer)}")
     event_id = only(producer, "SELECT public.webhook_publish('order.paid', '[]')")
-    assert as_owner(producer, "SELECT event_id FROM public.webhook_outbox") == event_id
-    assert as_owner(producer, "SELECT count(*) FROM pg_temp.webhook_outbox") == 0
+    assert as_owner(producer, "SELECT event_id FROM public.webhook_tenant_outbox") == event_id
+    assert as_owner(producer, "SELECT count(*) FROM pg_temp.webhook_tenant_outbox") == 0
 
 
 def test_publish_functions_run_as_the_owner_with_a_fixed_search_path(conn: Connection[Any]) -> None:
@@ -323,7 +327,9 @@ def test_test_event_is_addressed_to_one_required_subscription(conn: Connection[A
 def test_the_json_function_keeps_backslashes(producer, payload):
     statement = f"SELECT webhook_publish_json('files/moved', {payload}, idempotency_key => 'k')"
     assert only(producer, statement) == only(producer, statement)
-    assert as_owner(producer, "SELECT payload FROM webhook_outbox") == rb'{"path": "C:\\temp"}'
+    assert (
+        as_owner(producer, "SELECT payload FROM webhook_tenant_outbox") == rb'{"path": "C:\\temp"}'
+    )
 
 
 def test_invalid_json_is_refused_with_the_name_of_the_json_function(producer):

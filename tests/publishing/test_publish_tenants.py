@@ -124,7 +124,7 @@ def test_a_stored_tenant_with_a_space_gets_events_although_it_has_no_row(db, in_
         " VALUES (gen_random_uuid(), 'a.b', 'application/json', 2, 'shop', 'acme ')"
     )
     ids = [in_python(tenant="acme "), in_sql(tenant="acme ")]
-    assert column(db, "SELECT event_id FROM webhook_outboxes ORDER BY id") == ids
+    assert column(db, "SELECT event_id FROM webhook_tenant_outbox ORDER BY id") == ids
 
 
 def test_sql_and_python_accept_the_same_tenants_and_references(db, in_python, in_sql, producer):
@@ -137,7 +137,6 @@ def test_sql_and_python_accept_the_same_tenants_and_references(db, in_python, in
         publish_event_batch(db, [NewEvent("a.b", b"{}", tenant=text, refs=refs)], producer=producer)
         found = testing.published(db, tenant=text, producer=producer)
         assert [(*each, each.tenant, each.refs) for each in found] == [("a.b", {}, text, refs)] * 3
-    assert not column(db, "SELECT id FROM webhook_outbox")
 
 
 def test_a_tenant_may_come_from_a_column_of_any_collation(db):
@@ -195,7 +194,7 @@ def test_tenant_bound_transaction_publishes_only_for_its_tenant(db, in_python, i
     for other in others:
         with pytest.raises(psycopg.Error, match=r"^subscription"), db.transaction():
             publish_test_to_subscription(db, other, {}, producer=producer)
-    assert column(db, "SELECT tenant FROM webhook_outboxes") == ["acme", "acme"]
+    assert column(db, "SELECT tenant FROM webhook_tenant_outbox") == ["acme", "acme"]
 
 
 def test_a_test_event_has_the_tenant_of_its_subscription(db, producer, step):

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.versions]
 EVENT_TABLES = (
     "webhook_events", "webhook_payloads", "webhook_references", "webhook_reference_hashes",
     "webhook_filtered", "webhook_unchecked_events", "webhook_schema_findings", "webhook_bodies",
-    "webhook_tenant_idempotency_keys", "webhook_erasures", "webhook_tenant_outbox",
+    "webhook_idempotency_keys", "webhook_erasures", "webhook_tenant_outbox",
     "webhook_deliveries", "webhook_delivery_attempts", "webhook_responses", "webhook_fenced_writes",
     "webhook_keyless_deliveries",
 )  # fmt: skip

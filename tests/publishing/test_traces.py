@@ -33,7 +33,8 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def traces(db: Connection[Any]) -> list[str | None]:
     """Return the traceparent of every event, in publish order."""
     rows = db.execute(
-        "SELECT e.traceparent FROM webhook_outbox o JOIN webhook_events e ON e.id = o.event_id"
+        "SELECT e.traceparent FROM webhook_tenant_outbox o"
+        " JOIN webhook_events e ON e.id = o.event_id"
         " ORDER BY o.id"
     )
     return [row[0] for row in rows]
@@ -41,7 +42,8 @@ def traces(db: Connection[Any]) -> list[str | None]:
 
 def states(db):
     rows = db.execute(
-        "SELECT e.tracestate FROM webhook_outbox o JOIN webhook_events e ON e.id = o.event_id"
+        "SELECT e.tracestate FROM webhook_tenant_outbox o"
+        " JOIN webhook_events e ON e.id = o.event_id"
         " ORDER BY o.id"
     )
     return [row[0] for row in rows]

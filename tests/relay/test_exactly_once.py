@@ -30,7 +30,7 @@ def read_on(ours, relay, app):
 
 def lose_events(records, ids, *, since):
     """Simulate a failover of Fencepost's database to a standby that lacks these events."""
-    for table in ("webhook_outbox", "webhook_payloads", "webhook_idempotency_keys"):
+    for table in ("webhook_tenant_outbox", "webhook_payloads", "webhook_idempotency_keys"):
         records.conn.execute(f"DELETE FROM {table} WHERE event_id = ANY (%s)", (ids,))
     records.conn.execute("DELETE FROM webhook_events WHERE id = ANY (%s)", (ids,))
     if since is not None:

@@ -68,7 +68,7 @@ def test_each_distinct_row_with_a_shared_id_is_stored_once(app, ours, relay, is_
 
 def test_a_repeat_is_recognised_after_the_first_event_with_its_id_is_gone(ours, send, records):
     send("1", "2", "3")
-    for table in ("webhook_outbox", "webhook_payloads", "webhook_idempotency_keys"):
+    for table in ("webhook_tenant_outbox", "webhook_payloads", "webhook_idempotency_keys"):
         records.conn.execute(f"DELETE FROM {table} WHERE event_id = %s", (ID,))
     records.conn.execute("DELETE FROM webhook_events WHERE id = %s", (ID,))
     send("3")

@@ -129,7 +129,7 @@ def test_unconfigured_login_works_after_the_sql_in_its_error(
     with connect(pooler.url(name), role=role) as conn:
         found = conn.execute(
             "SELECT current_user::text, current_schema()::text, current_setting('jit'),"
-            " current_setting('statement_timeout'), to_regclass('webhook_outbox') IS NOT NULL"
+            " current_setting('statement_timeout'), to_regclass('webhook_events') IS NOT NULL"
         ).fetchone()
         assert found == (f"fencepost_{role}", "public", "off", "15s", True)
     assert left_behind(pooler, name) == []

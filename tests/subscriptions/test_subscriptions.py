@@ -444,6 +444,6 @@ def test_payload_is_read_from_the_outbox_until_it_is_erased(
     assert events.read_decrypted_payload(db, keyring, row[0]) == body
     assert events.get_event(db, row[0]).payload_bytes == len(body)
     db.execute("RESET ROLE")
-    db.execute("UPDATE webhook_outbox SET payload = NULL")
+    db.execute("UPDATE webhook_tenant_outbox SET payload = NULL")
     with pytest.raises(NotFoundError, match="erased"):
         events.read_decrypted_payload(db, keyring, row[0])

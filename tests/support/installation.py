@@ -83,7 +83,7 @@ class Fencepost:
     def is_settled(self) -> bool:
         """Return whether every event is fanned out and every delivery is finished."""
         ((found,),) = self.rows(
-            "SELECT NOT EXISTS (SELECT FROM webhook_outboxes) AND NOT EXISTS"
+            "SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox) AND NOT EXISTS"
             " (SELECT FROM webhook_deliveries WHERE current_state NOT IN ('DELIVERED', 'DLQ'))"
         )
         return bool(found)

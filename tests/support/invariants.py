@@ -190,7 +190,7 @@ class Shop:
     def are_settled(self) -> bool:
         """Return whether every event is fanned out and every delivery is finished."""
         row = self._db.execute(
-            "SELECT NOT EXISTS (SELECT FROM webhook_outboxes) AND NOT EXISTS"
+            "SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox) AND NOT EXISTS"
             " (SELECT FROM webhook_deliveries WHERE current_state NOT IN ('DELIVERED', 'DLQ'))"
         ).fetchone()
         return row == (True,)

@@ -197,7 +197,7 @@ class Relaying:
 
     def event_ids(self):
         """Return the events that wait for fan-out, in its order."""
-        query = "SELECT event_id FROM webhook_outboxes ORDER BY id"
+        query = "SELECT event_id FROM webhook_tenant_outbox ORDER BY id"
         return [id_ for (id_,) in self.conn.execute(query)]
 
     def event(self, id_):

@@ -58,7 +58,7 @@ STATEMENTS: Final = {
 """The function to patch for each statement. ``attempt`` runs within the claim step."""
 
 _DUE_WORK: Final = """
-SELECT 'outbox', count(*) FROM webhook_outboxes HAVING count(*) > 0
+SELECT 'outbox', count(*) FROM webhook_tenant_outbox HAVING count(*) > 0
 UNION ALL
 SELECT 'discards', sum(discarded) FROM webhook_discards WHERE state = 'RUNNING' HAVING count(*) > 0
 UNION ALL
@@ -285,7 +285,7 @@ class Simulation:
 
     @property
     def has_events_to_fan_out(self) -> bool:
-        return bool(self.root.execute("SELECT FROM webhook_outboxes LIMIT 1").rowcount)
+        return bool(self.root.execute("SELECT FROM webhook_tenant_outbox LIMIT 1").rowcount)
 
     def run_jobs(self, name: str) -> None:
         """Let the next worker run its due jobs: those of ``background`` or of ``upkeep``."""
@@ -464,7 +464,7 @@ class Simulation:
             left = self.root.execute(
                 "SELECT id, current_state, next_attempt_at FROM webhook_deliveries"
                 " WHERE next_attempt_at IS NOT NULL UNION ALL"
-                " SELECT event_id, 'in the outbox', created_at FROM webhook_outboxes UNION ALL"
+                " SELECT event_id, 'in the outbox', created_at FROM webhook_tenant_outbox UNION ALL"
                 " SELECT id, 'a replay', started_at FROM webhook_replays WHERE state = 'RUNNING'"
             ).fetchall()
             if not left:

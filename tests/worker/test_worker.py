@@ -119,7 +119,7 @@ def test_event_is_delivered_signed_and_recorded_in_the_trail(
     assert got.header("x-team") == "billing"
     standardwebhooks.Webhook(secret).verify(got.body, dict(got.headers))
     assert trail(db, id_) == ["RECEIVED", "ENCRYPTED", "LEASED", "ATTEMPTED", "DELIVERED"]
-    assert db.execute("SELECT count(*) FROM webhook_outbox").fetchone() == (0,)
+    assert db.execute("SELECT count(*) FROM webhook_tenant_outbox").fetchone() == (0,)
 
 
 def test_heartbeat_reports_attempt_rate_and_p95_latency(

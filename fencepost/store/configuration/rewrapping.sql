@@ -68,14 +68,8 @@ UPDATE webhook_answers a
 -- name: read_idempotency_macs
 -- Events' fingerprints (MACs) are only read, never rewrapped: recomputing one needs the payload.
 -- They expire with their idempotency keys.
-(SELECT key AS id, '' AS part, mac AS head
-   FROM webhook_idempotency_keys
-  WHERE key > %(id)s AND mac IS NOT NULL
-  ORDER BY key LIMIT %(maximum)s)
-UNION ALL
-(SELECT key, tenant, mac
-   FROM webhook_tenant_idempotency_keys
-  WHERE (key, tenant) > (%(id)s, %(part)s::text) AND mac IS NOT NULL
-  ORDER BY key, tenant LIMIT %(maximum)s)
- ORDER BY id, part
+SELECT key AS id, tenant AS part, mac AS head
+  FROM webhook_idempotency_keys
+ WHERE (key, tenant) > (%(id)s, %(part)s::text) AND mac IS NOT NULL
+ ORDER BY key, tenant
  LIMIT %(maximum)s;

@@ -320,7 +320,7 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased,
 SELECT webhook_has_older_publisher(s.id) FROM webhook_subscriptions s WHERE s.id = %(sub)s AND s.off_periods IS NOT NULL
 
 -- name: is_fan_out_behind
-SELECT true FROM webhook_outboxes o
+SELECT true FROM webhook_tenant_outbox o
  WHERE o.created_at < fencepost_now() - interval '1 second'
    AND (%(tenant)s::text = '*' OR o.tenant = %(tenant)s OR (o.tenant IS NULL AND %(tenant)s IS NULL))
  LIMIT 1
@@ -336,7 +336,7 @@ s AS MATERIALIZED (
       FROM webhook_subscriptions s CROSS JOIN fencepost_now() AS t(now)
      WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.off_at IS NULL
 ),
-oldest AS (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s)
+oldest AS (SELECT o.event_id, o.tenant, o.created_at FROM webhook_tenant_outbox o ORDER BY o.id LIMIT %(maximum)s)
 SELECT count(*) = %(maximum)s
        OR bool_or((s.tenant = '*' OR s.tenant IS NOT DISTINCT FROM o.tenant)
                   AND (SELECT coalesce(e.only_subscription_id = s.id, fencepost_takes_type(s.patterns, e.event_type))

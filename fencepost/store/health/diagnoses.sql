@@ -73,7 +73,7 @@ t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS 
 -- The oldest events that await fan-out. Each is listed twice: under its tenant ('' for none), and under '*'.
 unfanned AS MATERIALIZED (
     SELECT w.whose, e.event_type, e.only_subscription_id, min(o.created_at) AS since, r.error AS refusal
-      FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s) o
+      FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_tenant_outbox o ORDER BY o.id LIMIT %(maximum)s) o
      CROSS JOIN LATERAL (
            SELECT * FROM webhook_events e WHERE e.id = o.event_id AND o.created_at < (SELECT late FROM t) OFFSET 0) e
       LEFT JOIN LATERAL (

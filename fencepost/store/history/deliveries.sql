@@ -136,18 +136,11 @@ UNION ALL
 -- name: search_by_idempotency_key
 -- Idempotency keys are printable ASCII and sort in byte order,
 -- so a prefix search is an index range even in a generic plan.
-(SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label,
-        (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id) AS at, NULL AS tenant, true AS is_by_key
-   FROM webhook_idempotency_keys k
-  WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND %(tenant)s::text IS NULL
-  ORDER BY k.key LIMIT %(limit)s)
-UNION ALL
-(SELECT 'event', k.event_id::text, k.key, (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id),
-        k.tenant, true
-   FROM webhook_tenant_idempotency_keys k
-  WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND (%(tenant)s::text IS NULL OR k.tenant = %(tenant)s)
-  ORDER BY k.key LIMIT %(limit)s)
- ORDER BY label LIMIT %(limit)s
+SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label,
+       (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id) AS at, nullif(k.tenant, '') AS tenant, true AS is_by_key
+  FROM webhook_idempotency_keys k
+ WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND (%(tenant)s::text IS NULL OR k.tenant = %(tenant)s)
+ ORDER BY k.key LIMIT %(limit)s
 
 -- name: search_by_reference
 SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS at, e.tenant

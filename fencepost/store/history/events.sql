@@ -5,7 +5,7 @@
 -- the fan-out deletes that row in the statement that creates the deliveries.
 e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
 e.only_subscription_id, e.traceparent, e.tracestate, e.erased_at, e.created_at, e.tenant,
-(SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) IS NULL AS is_fanned_out
+(SELECT true FROM webhook_tenant_outbox o WHERE o.event_id = e.id LIMIT 1) IS NULL AS is_fanned_out
 
 -- name: get_event
 SELECT {event_columns} FROM webhook_events e WHERE e.id = %(id)s
@@ -19,7 +19,7 @@ SELECT e.event_type, e.content_type, p.sealed, o.payload AS clear,
        coalesce(p.event_id, o.event_id) IS NOT NULL AND current_setting('fencepost.tenant', true) <> '' AS may_be_withheld
   FROM webhook_events e
   LEFT JOIN webhook_payloads p ON p.event_id = e.id
-  LEFT JOIN webhook_outboxes o ON o.event_id = e.id
+  LEFT JOIN webhook_tenant_outbox o ON o.event_id = e.id
  WHERE e.id = %(id)s
 
 -- name: explain_unreadable_payload
@@ -27,7 +27,7 @@ SELECT e.erased_at IS NOT NULL AS is_erased,
        coalesce(p.event_id, o.event_id) IS NOT NULL AND p.sealed IS NULL AND o.payload IS NULL AS is_withheld
   FROM webhook_events e
   LEFT JOIN webhook_payloads p ON p.event_id = e.id
-  LEFT JOIN webhook_outboxes o ON o.event_id = e.id
+  LEFT JOIN webhook_tenant_outbox o ON o.event_id = e.id
  WHERE e.id = %(id)s
 
 -- name: erase_event
@@ -35,7 +35,7 @@ SELECT e.erased_at IS NOT NULL AS is_erased,
 -- One that was claimed just before shows up as leased. A trigger deletes the event's references.
 WITH
 found AS MATERIALIZED (
-    SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_waiting
+    SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = e.id) AS is_waiting
       FROM webhook_events e
      WHERE e.id = %(id)s
 ),

@@ -162,7 +162,7 @@ e AS MATERIALIZED (
       FROM webhook_events e
      WHERE {event_ids}
 ),
-waiting AS MATERIALIZED (SELECT o.event_id FROM webhook_outboxes o WHERE {event_ids_in_outbox}),
+waiting AS MATERIALIZED (SELECT o.event_id FROM webhook_tenant_outbox o WHERE {event_ids_in_outbox}),
 met AS MATERIALIZED (
     SELECT d.event_id, d.subscription_id, d.tenant FROM webhook_deliveries d WHERE {event_ids_of_deliveries}
 )
@@ -213,9 +213,7 @@ SELECT d.event_id, d.subscription_id, count(*)
 SELECT e.id AS event_id, k.event_id AS leads_to
   FROM e
   LEFT JOIN LATERAL (
-       SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = e.idempotency_key AND e.tenant IS NULL
-       UNION ALL
-       SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = e.idempotency_key AND k.tenant = e.tenant
+       SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = e.idempotency_key AND k.tenant = coalesce(e.tenant, '')
        OFFSET 0) k ON true
  WHERE e.idempotency_key IS NOT NULL AND k.event_id IS DISTINCT FROM e.id
 
@@ -260,7 +258,7 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.stat
 -- name: whole_outbox
 -- every outbox row has its event and payload
 SELECT o.id AS outbox_id, o.event_id
-  FROM (SELECT * FROM webhook_outboxes o ORDER BY o.id LIMIT %(newest)s) o
+  FROM (SELECT * FROM webhook_tenant_outbox o ORDER BY o.id LIMIT %(newest)s) o
   LEFT JOIN LATERAL (SELECT e.id FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e ON true
   LEFT JOIN LATERAL (SELECT p.event_id FROM webhook_payloads p WHERE p.event_id = o.event_id OFFSET 0) p ON true
  WHERE e.id IS NULL OR (o.payload IS NULL AND p.event_id IS NULL)

@@ -31,7 +31,7 @@ UPDATE webhook_environment e
 
 -- name: count_subscriptions_and_unsent
 SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS subscriptions,
-       (SELECT count(*) FROM webhook_outboxes) AS events,
+       (SELECT count(*) FROM webhook_tenant_outbox) AS events,
        (SELECT count(*) FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
        + (SELECT count(*) FROM webhook_deliveries WHERE worker_id IS NOT NULL) AS deliveries,
        (SELECT count(*) FROM webhook_mail WHERE next_attempt_at IS NOT NULL) AS mails

@@ -1,7 +1,7 @@
 -- What uninstalling would lose or break.
 
 -- name: count_unsent_and_workers
-SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
+SELECT (SELECT count(*) FROM webhook_tenant_outbox) AS waiting_events,
        count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS waiting_deliveries,
        count(*) FILTER (WHERE {is_undiscarded_dead_letter}) AS dead_letters,
        (SELECT count(*) FROM webhook_source_refusals WHERE state <> 'discarded') AS refused_rows,

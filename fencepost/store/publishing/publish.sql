@@ -115,7 +115,7 @@ SELECT webhook_publish_own(
 SELECT e.event_type, e.content_type, e.id::text, o.payload, p.sealed, r.clear::text,
        r.sealed, e.tenant, e.only_subscription_id::text
   FROM {schema}.webhook_events e
-  LEFT JOIN {schema}.webhook_outboxes o ON o.event_id = e.id
+  LEFT JOIN {schema}.webhook_tenant_outbox o ON o.event_id = e.id
   LEFT JOIN {schema}.webhook_payloads p ON p.event_id = e.id
   LEFT JOIN {schema}.webhook_references r ON r.event_id = e.id
  WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s

@@ -19,7 +19,7 @@ SELECT c.relname::text
    AND c.relowner = {our_owner}   -- the application may have tables in this schema
    AND (c.relname = 'webhook_events'
         OR EXISTS (SELECT FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attname IN ('event_id', 'delivery_id')))
- ORDER BY c.relname = 'webhook_erasures', c.relname;   -- last, as triggers on the outboxes can add rows to it
+ ORDER BY c.relname = 'webhook_erasures', c.relname;   -- last, as triggers on the outbox can add rows to it
 
 -- name: disable_guard_triggers
 ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_end;

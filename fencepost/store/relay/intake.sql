@@ -30,10 +30,8 @@ SELECT i.id
 -- name: list_stored_events
 SELECT e.id, e.tenant, e.event_type, e.content_type, e.only_subscription_id AS subscription, e.idempotency_key,
        e.payload_bytes AS size, e.erased_at IS NOT NULL AS is_erased,
-       CASE WHEN e.tenant IS NULL
-            THEN (SELECT k.mac FROM webhook_idempotency_keys k WHERE k.key = e.idempotency_key AND k.event_id = e.id)
-            ELSE (SELECT k.mac FROM webhook_tenant_idempotency_keys k
-                   WHERE k.key = e.idempotency_key AND k.tenant = e.tenant AND k.event_id = e.id) END AS mac,
+       (SELECT k.mac FROM webhook_idempotency_keys k
+         WHERE k.key = e.idempotency_key AND k.tenant = coalesce(e.tenant, '') AND k.event_id = e.id) AS mac,
        r.sealed AS sealed_refs, r.clear AS clear_refs,
        %(now)s - date_part('epoch', (SELECT fencepost_now()) - e.created_at) AS published
   FROM webhook_events e
@@ -53,9 +51,8 @@ SELECT (SELECT sealed FROM webhook_source_refusals WHERE id = %(id)s)
 
 -- name: read_idempotency_key
 SELECT k.event_id, k.mac, (SELECT e.only_subscription_id FROM webhook_events e WHERE e.id = k.event_id) AS subscription
-  FROM (SELECT event_id, mac FROM webhook_idempotency_keys WHERE key = %(key)s AND %(tenant)s::text IS NULL
-         UNION ALL
-        SELECT event_id, mac FROM webhook_tenant_idempotency_keys WHERE key = %(key)s AND tenant = %(tenant)s) k
+  FROM webhook_idempotency_keys k
+ WHERE k.key = %(key)s AND k.tenant = coalesce(%(tenant)s, '')
 
 -- name: server_run_id
 -- Identifies the PostgreSQL server's current run.

@@ -43,7 +43,7 @@ SELECT e.id
 -- name: is_any_event_awaiting_fan_out
 -- Whether an event that an incident's backfill has counted is still in the outbox,
 -- so that its payload may not be stored yet.
-SELECT true FROM webhook_outboxes o
+SELECT true FROM webhook_tenant_outbox o
  WHERE o.created_at BETWEEN %(since)s AND %(until)s
    AND (%(tenant)s::text = '*' OR o.tenant IS NOT DISTINCT FROM %(tenant)s)
    AND o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out')

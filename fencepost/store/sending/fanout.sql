@@ -20,18 +20,18 @@ SELECT setval('webhook_asleep_until', 0);
 
 -- name: poll_outbox
 -- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
--- The order keeps the plan on the primary keys.
-SELECT (SELECT true FROM webhook_outboxes o WHERE {can_fan_out_event} ORDER BY o.id LIMIT 1) IS TRUE AS is_waiting,
+-- The order keeps the plan on the primary key.
+SELECT (SELECT true FROM webhook_tenant_outbox o WHERE {can_fan_out_event} ORDER BY o.id LIMIT 1) IS TRUE AS is_waiting,
        (SELECT s.last_value > date_part('epoch', fencepost_now()) FROM webhook_asleep_until s) AS is_marked,
        pg_sequence_last_value('webhook_silent_commits') AS last_silent,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
 
 -- name: read_notify_channel_name
-SELECT 'webhook_outbox_' || 'webhook_outbox'::regclass::oid AS name;
+SELECT 'webhook_outbox_' || 'webhook_tenant_outbox'::regclass::oid AS name;
 
 -- name: send_test_pg_notify
 -- A test NOTIFY on the channel with which producers wake workers.
-SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
+SELECT pg_notify('webhook_outbox_' || 'webhook_tenant_outbox'::regclass::oid, 'test');
 
 -- name: count_matches_per_row
 SELECT r.place, count(*) FROM webhook_recipients(%(ids)s) r GROUP BY r.place;
@@ -48,9 +48,6 @@ o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-o
 
 -- name: ready_outbox_rows
 -- The outbox rows that are ready for fan-out. Statements that embed this add their own ORDER BY, LIMIT and lock.
-SELECT o.id, o.event_id, o.payload FROM webhook_outbox o WHERE {can_fan_out_event}
-
--- name: ready_tenant_outbox_rows
 SELECT o.id, o.event_id, o.payload FROM webhook_tenant_outbox o WHERE {can_fan_out_event}
 
 -- name: event_details_query
@@ -85,18 +82,12 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
     ON true
 
 -- name: read_outbox
-WITH chosen AS (
-    SELECT * FROM ({ready_outbox_rows} ORDER BY o.id LIMIT %(batch)s {lock}) o
-    UNION ALL
-    SELECT * FROM ({ready_tenant_outbox_rows} ORDER BY o.id LIMIT %(batch)s {lock}) o
-     ORDER BY id
-     LIMIT %(batch)s
-)
+WITH chosen AS ({ready_outbox_rows} ORDER BY o.id LIMIT %(batch)s {lock})
 {event_details_query}
  ORDER BY o.id
 
 -- name: load_large_payloads
-SELECT i.id, (SELECT o.payload FROM webhook_outboxes o WHERE o.event_id = i.id),
+SELECT i.id, (SELECT o.payload FROM webhook_tenant_outbox o WHERE o.event_id = i.id),
        (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id)
   FROM (SELECT unnest(%(ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id);
 
@@ -131,15 +122,11 @@ turns AS MATERIALIZED (
         SELECT o.*
           FROM found t
          CROSS JOIN LATERAL (
-               {ready_tenant_outbox_rows} AND o.tenant BETWEEN t.tenant AND t.tenant
+               {ready_outbox_rows} AND o.tenant BETWEEN t.tenant AND t.tenant
                 ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
          WHERE t.n > 0
         UNION ALL
-        (SELECT * FROM ({ready_outbox_rows} ORDER BY o.id LIMIT (SELECT size FROM share) {lock}) o
-         UNION ALL
-         SELECT * FROM ({ready_tenant_outbox_rows} AND o.tenant IS NULL
-                         ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
-          ORDER BY id LIMIT (SELECT size FROM share))
+        SELECT * FROM ({ready_outbox_rows} AND o.tenant IS NULL ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
         OFFSET 0) o
      WHERE o.id NOT IN (SELECT unnest(%(known)s::bigint[]))
 ),
@@ -148,10 +135,7 @@ batch AS MATERIALIZED (SELECT unnest(%(known)s::bigint[] || ARRAY(SELECT id FROM
 chosen AS (
     SELECT * FROM turns
     UNION ALL
-    (SELECT * FROM ({ready_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
-     UNION ALL
-     SELECT * FROM ({ready_tenant_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
-      ORDER BY id LIMIT %(ahead)s)
+    ({ready_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s)
 )
 SELECT s.next_after, d.id IN (SELECT id FROM batch) AS is_turn, d.*
   FROM share s

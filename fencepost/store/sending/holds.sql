@@ -48,7 +48,7 @@ waiting AS (
     UNION ALL
     (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id),
             false, NULL, NULL, NULL
-       FROM webhook_outboxes o LIMIT %(limit)s)
+       FROM webhook_tenant_outbox o LIMIT %(limit)s)
 ),
 judged AS (
     SELECT w.*, fencepost_is_held(w.event_type, p.own) AS is_own,

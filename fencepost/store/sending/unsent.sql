@@ -20,7 +20,7 @@ AND (SELECT true FROM webhook_discarded_events x WHERE x.event_id = o.event_id L
 SELECT e.*
   FROM (SELECT d.event_id FROM webhook_deliveries d WHERE {matches_discard_rule}
         UNION ALL
-        SELECT o.event_id FROM webhook_outboxes o WHERE {is_taken_from_outbox}
+        SELECT o.event_id FROM webhook_tenant_outbox o WHERE {is_taken_from_outbox}
         LIMIT %(limit)s) taken
  CROSS JOIN LATERAL (
        SELECT e.created_at, e.id, e.event_type, e.tenant FROM webhook_events e WHERE e.id = taken.event_id OFFSET 0) e
@@ -38,7 +38,7 @@ drafted AS (
 rule AS (
     INSERT INTO webhook_discard_rules (id, patterns, since, until, in_sources, awaiting_fan_out)
     SELECT r.id, %(patterns)s, %(since)s, %(until)s, %(in_sources)s,
-           (SELECT count(*) FROM webhook_outboxes o WHERE {is_taken_from_outbox})
+           (SELECT count(*) FROM webhook_tenant_outbox o WHERE {is_taken_from_outbox})
       FROM drafted r
 )
 SELECT {columns} FROM drafted
@@ -89,7 +89,7 @@ queued AS (
      WHERE {is_waiting}
      ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s
 ),
-in_outbox AS (SELECT o.event_id FROM webhook_outboxes o LIMIT %(limit)s),
+in_outbox AS (SELECT o.event_id FROM webhook_tenant_outbox o LIMIT %(limit)s),
 waiting AS (
     SELECT event_id FROM queued WHERE fencepost_is_held(event_type, %(patterns)s)
     UNION

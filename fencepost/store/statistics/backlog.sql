@@ -48,7 +48,7 @@ SELECT count(*)
 d.subscription_id = o.id
 
 -- name: outbox_subquery
-SELECT FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s
+SELECT FROM webhook_tenant_outbox o ORDER BY o.id LIMIT %(maximum)s
 
 -- name: tenant_outbox_subquery
 SELECT FROM webhook_tenant_outbox o WHERE o.tenant = %(tenant)s ORDER BY o.id LIMIT %(maximum)s
@@ -61,7 +61,7 @@ SELECT
        (SELECT o.event_id, o.tenant FROM webhook_tenant_outbox o
          WHERE s.tenant <> '*' AND o.tenant = s.tenant ORDER BY o.id LIMIT %(maximum)s)
        UNION ALL
-       (SELECT o.event_id, o.tenant FROM webhook_outboxes o
+       (SELECT o.event_id, o.tenant FROM webhook_tenant_outbox o
          WHERE coalesce(s.tenant, '*') = '*' ORDER BY o.id LIMIT %(maximum)s)) o
  CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
  WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.created_at <= e.created_at

@@ -224,7 +224,7 @@ def test_a_tenants_query_of_whatever_has_no_view_fails(records):
         {name for (name,) in records.conn.execute(in_schema, [schema])}
         for schema in ("public", "public_fencepost_tenant")
     )
-    assert {"webhook_users", "webhook_sources", "webhook_outbox"} <= tables - views
+    assert {"webhook_users", "webhook_sources"} <= tables - views
     for name in tables - views:
         with records.conn.transaction(force_rollback=True):
             confine_to_tenant(records.conn, "acme")

@@ -26,7 +26,6 @@ BLANKED = {
     "webhook_incident_steps": {"actor"},
     "webhook_mail": {"last_error", "recipient"},
     "webhook_obstacles": {"message"},
-    "webhook_outboxes": {"payload"},
     "webhook_payloads": {"sealed"},
     "webhook_refused_rows": {"error", "bulk_ids"},
     "webhook_releases": {"message"},

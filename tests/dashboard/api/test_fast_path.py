@@ -108,9 +108,8 @@ def test_fast_path_and_flask_view_store_and_respond_identically(caller, owner, a
     def outcome(status, headers, document):
         id_, keyring = UUID(document.pop("id")), api_settings.keyring()
         (row,) = owner.execute(
-            "SELECT to_jsonb(e) - 'id' - 'created_at', o.tenant,"
-            "       e.id IN (SELECT event_id FROM webhook_outbox)"
-            "  FROM webhook_events e JOIN webhook_outboxes o ON o.event_id = e.id WHERE e.id = %s",
+            "SELECT to_jsonb(e) - 'id' - 'created_at', o.tenant FROM webhook_events e"
+            "  JOIN webhook_tenant_outbox o ON o.event_id = e.id WHERE e.id = %s",
             (id_,),
         )
         sealed = (

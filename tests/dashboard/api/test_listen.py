@@ -145,7 +145,7 @@ def test_poll_filters_by_tenant_event_type_and_subscription(api, subscribe, boun
 
 
 def test_poll_reports_an_erased_payload_and_continues(api, bound, fan_out, owner):
-    owner.execute("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")
+    owner.execute("DELETE FROM webhook_tenant_outbox")
     listener = Listener(bound)
     erased, _ = (bound.publish("a.b", b"1")["id"] for _ in range(2))
     fan_out()

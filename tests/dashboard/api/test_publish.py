@@ -51,7 +51,8 @@ def test_the_payload_is_stored_byte_for_byte(
 def test_payload_is_not_stored_in_plaintext(api: Api, owner: Connection[Any]) -> None:
     answer = api.publish("invoice.paid", b'"a marker of its own"')
     found = owner.execute(
-        "SELECT p.sealed, o.payload FROM webhook_payloads p JOIN webhook_outbox o USING (event_id)"
+        "SELECT p.sealed, o.payload FROM webhook_payloads p"
+        " JOIN webhook_tenant_outbox o USING (event_id)"
         " WHERE event_id = %s",
         (answer["id"],),
     ).fetchall()

@@ -184,7 +184,7 @@ def test_a_tenant_is_typed_by_name_and_never_created_in_silence(admin, records):
     for page, action, table, fields in (
         ("/settings/tokens", "/tokens", "api_tokens", {"name": "ci"}),
         ("/subscriptions/new", "/subscriptions", "subscriptions", {"name": "ci", "url": URL}),
-        ("/events/new", "/events", "outboxes", {"event_type": "a.b"}),
+        ("/events/new", "/events", "tenant_outbox", {"event_type": "a.b"}),
     ):
         newest = f"SELECT tenant FROM webhook_{table} ORDER BY created_at DESC LIMIT 1"
         for typed, id_ in (("initech ", "t1"), ("Twin (t22)", "t22")):

@@ -110,7 +110,7 @@ def test_410_turns_a_subscription_off_only_with_off_when_gone(
         fencepost.run("publish", "a.b", "--data", "{}")
         eventually(lambda: fencepost.json("subscription", "show", "a")["state"] == state)
         fencepost.run("publish", "a.b", "--data", "{}")
-        eventually(lambda: not records.value("SELECT count(*) FROM webhook_outboxes"))
+        eventually(lambda: not records.value("SELECT count(*) FROM webhook_tenant_outbox"))
     assert states(records) == {"DLQ": 1} | ({} if is_chosen else {"ENCRYPTED": 1})
 
 

@@ -61,7 +61,7 @@ def test_only_a_payload_that_has_passed_is_forwarded_and_shown(
         for payload in (b'{"total":"unquoted"}', b'{"note":"unquoted"}')
     ]
     assert (poll(), shown()) == ([], [False, False])
-    waiting = "SELECT FROM webhook_outboxes UNION ALL SELECT FROM webhook_unchecked_events"
+    waiting = "SELECT FROM webhook_tenant_outbox UNION ALL SELECT FROM webhook_unchecked_events"
     with WorkerThread(Worker(settings(db_url))):
         eventually(lambda: not records.conn.execute(waiting).rowcount)
     assert (poll(), shown()) == ([("not_tried", False), ("sent", True)], [False, True])

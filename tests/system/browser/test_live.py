@@ -227,6 +227,6 @@ def test_event_page_updates_after_fan_out(site: Site, page: Page) -> None:
     event_id = records.value("SELECT webhook_publish('order.paid', '{}')")
     watch(page, f"/events/{event_id}")
     expect(page.locator("#deliveries")).to_contain_text("Not fanned out yet.")
-    records.conn.execute("DELETE FROM webhook_outbox WHERE event_id = %s", (event_id,))
+    records.conn.execute("DELETE FROM webhook_tenant_outbox WHERE event_id = %s", (event_id,))
     records.deliveries(records.subscription().id)
     expect(page.locator("#deliveries")).to_contain_text("No subscription received this event.")

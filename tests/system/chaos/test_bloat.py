@@ -23,7 +23,7 @@ DELIVERIES = int(os.environ.get("TEST_BLOAT", "1500"))
 ROOM: LiteralString = """
     SELECT sum(n_live_tup)::int, sum(n_dead_tup)::int, sum(pg_table_size(relid))::int,
            sum(pg_indexes_size(relid))::int
-      FROM pg_stat_user_tables WHERE relname IN ('webhook_outbox', 'webhook_deliveries')
+      FROM pg_stat_user_tables WHERE relname IN ('webhook_tenant_outbox', 'webhook_deliveries')
 """
 
 
@@ -48,7 +48,9 @@ def deliver(conn: Connection[Any]) -> None:
     publish(conn, "a.b", DELIVERIES)
     undone = "SELECT FROM webhook_deliveries WHERE current_state <> 'DELIVERED' LIMIT 1"
     eventually(
-        lambda: not conn.execute(f"SELECT FROM webhook_outbox UNION ALL ({undone})").rowcount,
+        lambda: (
+            not conn.execute(f"SELECT FROM webhook_tenant_outbox UNION ALL ({undone})").rowcount
+        ),
         within=600,
     )
 

@@ -29,7 +29,7 @@ PUBLISH = text("SELECT webhook_publish('a.b', '{}')")
 
 def is_done(conn: Connection[Any]) -> bool:
     return conn.execute(
-        "SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS (SELECT"
+        "SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox) AND NOT EXISTS (SELECT"
         " FROM webhook_deliveries WHERE current_state <> 'DELIVERED')"
     ).fetchone() == (True,)
 

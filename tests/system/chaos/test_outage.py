@@ -54,7 +54,8 @@ def test_postgresql_restart_under_load_loses_no_acknowledged_event(
 
                 def is_done() -> bool:
                     row = conn.execute(
-                        "SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS (SELECT"
+                        "SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox)"
+                        " AND NOT EXISTS (SELECT"
                         " FROM webhook_deliveries WHERE current_state <> 'DELIVERED')"
                     ).fetchone()
                     return row == (True,)

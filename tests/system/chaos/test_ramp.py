@@ -167,7 +167,8 @@ def test_backlog_ramps_up_without_delaying_other_subscriptions(
 def waiting_events(db: Connection[Any]) -> int:
     """Count the other subscription's events that are not delivered yet."""
     row = db.execute(
-        "SELECT (SELECT count(*) FROM webhook_outbox) + (SELECT count(*) FROM webhook_deliveries"
+        "SELECT (SELECT count(*) FROM webhook_tenant_outbox)"
+        " + (SELECT count(*) FROM webhook_deliveries"
         " WHERE event_type = 'steady.x' AND current_state <> 'DELIVERED')"
     ).fetchone()
     assert row is not None

@@ -43,12 +43,12 @@ def test_delivery_continues_through_vacuum_full_and_reindex(guest, url):
 def test_fan_out_times_out_instead_of_deadlocking_with_a_reindex(db_url):
     with ThreadPoolExecutor() as pool, psycopg.connect(db_url) as conn:
         fanout.try_lock_fan_out(conn)
-        conn.execute("SELECT FROM webhook_outbox WHERE id = 1")
-        patient = "SET deadlock_timeout = '1min'; REINDEX TABLE webhook_outbox"
+        conn.execute("SELECT FROM webhook_tenant_outbox WHERE id = 1")
+        patient = "SET deadlock_timeout = '1min'; REINDEX TABLE webhook_tenant_outbox"
         reindex = pool.submit(run, as_login(db_url, "postgres"), patient)
         eventually(lambda: run(db_url, "SELECT pid FROM pg_locks WHERE NOT granted"))
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            conn.execute("DELETE FROM webhook_outbox")
+            conn.execute("DELETE FROM webhook_tenant_outbox")
         reindex.result()
 
 
@@ -140,14 +140,14 @@ def test_a_schema_change_gets_past_a_slow_autovacuum(guest, start_server):
     url = start_server("vacuumed", autovacuum_naptime="1s").url()
     guest.move_in(url)
     slowly = "autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1"
-    run(url, f"ALTER TABLE webhook_outbox SET ({slowly})")
+    run(url, f"ALTER TABLE webhook_tenant_outbox SET ({slowly})")
     fill = "SELECT gen_random_uuid() FROM generate_series(1, 100000)"
-    run(url, f"INSERT INTO webhook_outbox (event_id) {fill}")
-    is_locked = "SELECT 1 FROM pg_locks WHERE relation = 'webhook_outbox'::regclass"
+    run(url, f"INSERT INTO webhook_tenant_outbox (event_id) {fill}")
+    is_locked = "SELECT 1 FROM pg_locks WHERE relation = 'webhook_tenant_outbox'::regclass"
     eventually(lambda: run(url, is_locked))
     with psycopg.connect(url, autocommit=True) as conn:
         ddl.run_transaction_with_retries(
-            conn, partial(conn.execute, "LOCK webhook_outbox"), timedelta(seconds=20)
+            conn, partial(conn.execute, "LOCK webhook_tenant_outbox"), timedelta(seconds=20)
         )
 
 

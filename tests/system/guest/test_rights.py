@@ -58,7 +58,7 @@ def test_migrate_reverts_manual_changes_to_grants_and_owners(guest, db_url, supe
         superuser_url,
         "GRANT UPDATE ON webhook_deliveries TO fencepost_dashboard;"
         " GRANT SELECT (sealed) ON webhook_payloads TO PUBLIC;"
-        " REVOKE UPDATE (payload) ON webhook_outbox FROM fencepost_worker;"
+        " REVOKE UPDATE (payload) ON webhook_tenant_outbox FROM fencepost_worker;"
         " ALTER FUNCTION webhook_ring OWNER TO postgres",
     )
     assert len(trouble(guest, db_url)) == 4

@@ -4,7 +4,7 @@ import pytest
 
 from support.host_app import INVOICES, pay, run, tool
 
-IS_THERE = "SELECT to_regclass('webhook_outboxes') IS NOT NULL"
+IS_THERE = "SELECT to_regclass('webhook_tenant_outbox') IS NOT NULL"
 ROLES = "SELECT rolname FROM pg_roles WHERE rolname ~ '^fencepost_'"
 
 

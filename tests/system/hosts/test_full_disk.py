@@ -73,7 +73,8 @@ def test_acknowledged_events_are_delivered_after_the_disk_was_full(
                 eventually(
                     lambda: (
                         conn.execute(
-                            "SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS (SELECT"
+                            "SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox)"
+                            " AND NOT EXISTS (SELECT"
                             " FROM webhook_deliveries WHERE current_state <> 'DELIVERED')"
                         ).fetchone()
                         == (True,)

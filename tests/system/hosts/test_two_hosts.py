@@ -80,7 +80,7 @@ class TwoHosts:
     def is_done(self) -> bool:
         """Read both tables in one snapshot, because the fan-out moves rows between them."""
         return not self.rows(
-            "SELECT FROM webhook_outbox"
+            "SELECT FROM webhook_tenant_outbox"
             " UNION ALL SELECT FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
         )
 

@@ -69,7 +69,7 @@ def wait_for_room(conn: Connection[Any], maximum: int) -> None:
 
     def has_room() -> bool:
         row = conn.execute(
-            "SELECT count(*) FROM (SELECT FROM webhook_outboxes UNION ALL SELECT"
+            "SELECT count(*) FROM (SELECT FROM webhook_tenant_outbox UNION ALL SELECT"
             " FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL"
             " LIMIT %s) AS waiting",
             (maximum,),
@@ -181,7 +181,7 @@ def wait_until_done(conn: Connection[Any]) -> None:
     eventually(
         lambda: (
             conn.execute(
-                "SELECT NOT EXISTS (SELECT FROM webhook_outboxes) AND NOT EXISTS ("
+                "SELECT NOT EXISTS (SELECT FROM webhook_tenant_outbox) AND NOT EXISTS ("
                 "SELECT FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL)"
             ).fetchone()
             == (True,)

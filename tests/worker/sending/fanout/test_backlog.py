@@ -83,8 +83,7 @@ def test_each_event_keeps_its_place_payload_key_and_references(
     events = send(db, 3 * BATCH + 1, tenant, size)
     drain(worker())
     assert fanned_out(db) == events
-    keys = "webhook_tenant_idempotency_keys" if tenant else "webhook_idempotency_keys"
-    read = f"SELECT sealed, mac FROM webhook_payloads JOIN {keys} USING (event_id)"
+    read = "SELECT sealed, mac FROM webhook_payloads JOIN webhook_idempotency_keys USING (event_id)"
     types = {"event_type": "a.b", "content_type": "application/json"}
     for n, event in enumerate(events, 1):
         sealed, mac = db.execute(f"{read} WHERE event_id = %s", [event]).fetchone()
@@ -174,7 +173,7 @@ def test_an_event_counts_as_encrypted_only_after_its_fan_out(db, worker, compres
 def test_a_batch_reads_neither_the_whole_backlog_nor_all_subscriptions(
     db, link, worker, statistics
 ):
-    tables = ("tenant_outbox", "events", "tenant_idempotency_keys", "subscriptions")
+    tables = ("tenant_outbox", "events", "idempotency_keys", "subscriptions")
     analyse = "ANALYZE " + ", ".join(f"webhook_{table}" for table in tables)
     if statistics == "empty":
         db.execute(analyse)

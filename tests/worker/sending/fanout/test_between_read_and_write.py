@@ -107,7 +107,7 @@ def test_a_batch_that_another_worker_took_in_part_is_read_again(db, worker, send
 
 def test_stale_batch_ignores_an_outbox_id_reused_after_a_failover(db, worker, send):
     def fail_over():
-        db.execute("TRUNCATE webhook_events, webhook_outbox, webhook_tenant_outbox CASCADE")
+        db.execute("TRUNCATE webhook_events, webhook_tenant_outbox CASCADE")
         db.execute("SELECT setval('webhook_outbox_id_seq', 1, false)")
         later.append(send())
 
@@ -125,8 +125,7 @@ def test_fan_out_skips_more_than_a_batch_of_locked_events_until_unlocked(
     locked = [send() for _ in range(3)]
     step = worker("w")
     with psycopg.connect(superuser_url) as other:
-        for table in ("webhook_outbox", "webhook_tenant_outbox"):
-            other.execute(f"SELECT FROM {table} FOR UPDATE")
+        other.execute("SELECT FROM webhook_tenant_outbox FOR UPDATE")
         free = send()
         step()
         assert fanned_out(db) == [(free, "w")]
@@ -178,7 +177,7 @@ def test_plans_from_an_empty_database_read_only_the_batch(db, link, keyring, ten
         publish_many(count)
         step()
     publish_many(2)
-    tables = ("events", "payloads", "references", "tenant_idempotency_keys", "idempotency_keys")
+    tables = ("events", "payloads", "references", "idempotency_keys")
     with connection.borrow() as conn:
         conn.execute("BEGIN")
         before = [rows_read(conn, f"webhook_{table}") for table in tables]

@@ -114,7 +114,7 @@ def rings(listener: Connection[Any]) -> int:
 
 
 def empty(db: Connection[Any]) -> None:
-    db.execute("DELETE FROM webhook_outbox")
+    db.execute("DELETE FROM webhook_tenant_outbox")
 
 
 # When producers notify

@@ -70,7 +70,7 @@ def site(superuser_url, settings, keyring, endpoint_keyring, clock, monkeypatch)
 
 def leave_to_claims(site, tenant, events):
     site.db.execute(PUBLISH, {"t": tenant, "n": events})
-    while site.db.execute("SELECT 1 FROM webhook_outboxes LIMIT 1").fetchone():
+    while site.db.execute("SELECT 1 FROM webhook_tenant_outbox LIMIT 1").fetchone():
         site.worker.fan_out_without_room()
 
 
@@ -121,7 +121,7 @@ def test_turn_size_grows_with_database_latency_but_ignores_an_outlier():
 @pytest.mark.slow
 def test_a_quiet_tenant_goes_between_the_short_batches_of_a_burst_in_the_outbox(site, clock):
     fan_out = site.worker.steps["fanout"]
-    count = "SELECT count(*) FROM webhook_outboxes"
+    count = "SELECT count(*) FROM webhook_tenant_outbox"
     clock.round_trip = 0.02
     site.publish("quiet", "quiet")
     site.db.execute(PUBLISH, {"t": "big", "n": 3 * FULL_TURN})

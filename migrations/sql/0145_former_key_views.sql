@@ -1,0 +1,1 @@
+DROP VIEW webhook_idempotency_keys;

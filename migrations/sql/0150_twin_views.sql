@@ -1,0 +1,2 @@
+DROP VIEW webhook_outboxes;
+DROP VIEW webhook_tenant_idempotency_keys;
