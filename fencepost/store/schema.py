@@ -468,7 +468,11 @@ def _run_pending_migrations(
             "script_location", str(resource_path("migrations")).replace("%", "%%")
         )
         config.attributes.update(
-            connection=connection, schema=schema, is_new=is_new, after_revision=finish_revision
+            connection=connection,
+            schema=schema,
+            is_new=is_new,
+            patience=patience,
+            after_revision=finish_revision,
         )
         ddl.retry_on_lock_timeout(driver_conn, try_upgrade, patience)
 

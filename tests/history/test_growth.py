@@ -29,7 +29,7 @@ ROWS_OF_DEAD_LETTER = {
     "payloads": 1,
     "references": 1,
     "hashed_references": 2,
-    "tenant_idempotency_keys": 1,
+    "idempotency_keys": 1,
     "deliveries": 1,
     "delivery_attempts": 6,
 }
