@@ -1,8 +1,8 @@
 """The last step to 0.9.0: it shuts out earlier workers and dashboards, and drops what they used.
 
 Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, bulk actions, the environment
-and their views, on the view of the rollups' progress, and at the end on the outboxes and the
-idempotency keys, for catalog changes.
+and their views, on the view of the rollups' progress, on retention's row, and at the end on the
+outboxes and the idempotency keys, for catalog changes.
 """
 
 from alembic import context
@@ -20,11 +20,11 @@ def upgrade() -> None:
     # revisions replace such functions, and their callers are waited for.
     if not context.config.attributes["is_new"]:
         wait_for_open_transactions(execute_sql(), context.config.attributes["patience"])
+    execute_sql("0150_retention.sql")
     execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0150_retry_statuses.sql")
     execute_sql("0150_errors.sql")
     execute_sql("0150_fan_out.sql")
-    execute_sql("0150_retention.sql")
     execute_sql("0150_publishing.sql")
     execute_sql("0150_functions.sql", "0150_fleet.sql", "0150_transactions.sql")
     execute_in_views("0150_token_views.sql")

@@ -1,21 +1,26 @@
-"""Retention's batches are bounded, and a locked or undeletable row does not block other rows."""
+"""Retention's batches are bounded, and no row or worker that is stuck blocks other rows."""
 
 import itertools
+import random
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import psycopg
 import pytest
 
 from fencepost.operations.checks.workers import check_retention
-from fencepost.store import connections
 from fencepost.store.history import retention
+from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.jobs import USUAL_PAUSE
 from fencepost.worker.jobs.retention import DeleteOldDeliveriesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import fan_out, make_subscription, pass_time, publish
+from support.invariants import check
+from support.postgres import pooling
 from support.traffic import send_events
 from support.transitions import acting_as, dead_letter, deliver
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
 
@@ -41,10 +46,9 @@ def step(db_url):
 
 
 @pytest.fixture
-def other(superuser_url, monkeypatch):
+def other(db, superuser_url):
     """A second session. Retention's lock timeout is cut to 20 ms."""
-    short = "set_config('lock_timeout', '20ms', true)"
-    monkeypatch.setattr(connections, "SHORT_LOCK_TIMEOUT_SQL", short)
+    db.execute("ALTER FUNCTION webhook_expire_events SET lock_timeout = '20ms'")
     with psycopg.connect(superuser_url) as conn:
         yield conn
 
@@ -71,6 +75,15 @@ def count(db, table):
 def expire(db, size=retention.FULL_BATCH_SIZE):
     with db.transaction(), acting_as(db, "worker"):
         return retention.delete_expired_events(db, keep=KEEP, size=size)
+
+
+def event_ids(db):
+    return [id_ for (id_,) in db.execute("SELECT id FROM webhook_events ORDER BY id")]
+
+
+def finish_in_pairs(conn):
+    batches = (retention.delete_expired_events(conn, keep=KEEP, size=2) for _ in range(2000))
+    assert any(batch.is_over for batch in batches)
 
 
 def finish(step):
@@ -165,15 +178,77 @@ def test_locked_orphan_trail_does_not_block_other_trails(db, step, other):
     assert count(db, "delivery_attempts") == 1
 
 
-def test_backfill_or_table_lock_marks_no_event_as_refused(db, other):
-    make_events(db, 1)
+def test_locked_position_or_table_marks_no_event_as_refused(db, other):
+    make_events(db, 2)
     other.execute("SELECT FROM webhook_retention FOR SHARE")
-    assert expire(db, 1) == retention.DeletedRowCounts(0, 0, is_over=False)
+    assert expire(db, 1) == retention.DeletedRowCounts(1, 1, is_over=False)
     other.rollback()
     other.execute("LOCK webhook_payloads IN SHARE MODE")
     with pytest.raises(psycopg.errors.LockNotAvailable):
-        expire(db, 1)
+        retention.delete_expired_events(db, keep=KEEP, size=1)
     assert not read_refused_row_groups(db)
+
+
+def test_workers_delete_different_ranges_at_once_and_take_over_that_of_a_killed_one(
+    db, other, superuser_url
+):
+    ids = make_events(db, 9)
+    expire(db, 2)
+    other.execute("SELECT FROM webhook_payloads WHERE event_id = %s FOR SHARE", (ids[3],))
+    with psycopg.connect(superuser_url, autocommit=True) as slow, ThreadPoolExecutor() as pool:
+        pid = slow.info.backend_pid
+        db.execute("ALTER FUNCTION webhook_expire_events SET lock_timeout = '1min'")
+        batch = pool.submit(retention.delete_expired_events, slow, keep=KEEP, size=2)
+        eventually(lambda: db.execute("SELECT pg_blocking_pids(%s)", (pid,)).fetchone()[0])
+        db.execute("ALTER FUNCTION webhook_expire_events SET lock_timeout = '20ms'")
+        try:
+            assert expire(db, 1).events == 0, "a single event comes from the first range"
+            assert [expire(db, 2).events for _ in range(3)] == [2, 2, 0]
+            assert not expire(db, 2).is_over
+            assert event_ids(db) == [ids[2], ids[3], ids[8]]
+            assert retention.read_retention_lag(db, KEEP) > timedelta(minutes=59)
+        finally:
+            db.execute("SELECT pg_terminate_backend(%s, 30000)", (pid,))
+        assert isinstance(batch.exception(), psycopg.OperationalError)
+    other.rollback()
+    finish_in_pairs(db)
+    assert count(db, "events") == count(db, "delivery_attempts") == 0
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_worker_that_is_frozen_between_any_two_statements_delays_no_range(db, superuser_url, size):
+    class FreezingCursor(psycopg.Cursor):
+        def execute(self, *args, **options):
+            super().execute(*args, **options)
+            db.execute("SELECT FROM webhook_retention FOR UPDATE NOWAIT")
+            held = "SELECT FROM pg_locks WHERE pid = %s"
+            assert not db.execute(held, (self.connection.info.backend_pid,)).rowcount
+            return self
+
+    make_events(db, 5)
+    with psycopg.connect(superuser_url, autocommit=True, cursor_factory=FreezingCursor) as frozen:
+        while not retention.delete_expired_events(frozen, keep=KEEP, size=size).is_over:
+            retention.delete_expired_trails(frozen, keep=KEEP)
+    assert count(db, "events") == 0
+
+
+@pytest.mark.programs
+def test_four_workers_behind_a_pooler_delete_all_but_the_unfinished_in_one_pass(db, db_url):
+    def work(url):
+        with psycopg.connect(url, autocommit=True, prepare_threshold=None) as conn:
+            finish_in_pairs(conn)
+
+    ids = make_events(db, 150, endpoints=2)
+    kept = sorted(random.Random(0).sample(ids, 40))
+    replayed = "SELECT DISTINCT ON (event_id) id FROM webhook_deliveries WHERE event_id = ANY (%s)"
+    with db.transaction():
+        for (id_,) in db.execute(replayed, (kept,)).fetchall():
+            replay_delivery(db, id_, actor="user dana")
+    with pooling(db_url, connections=3) as pooler, ThreadPoolExecutor() as pool:
+        list(pool.map(work, [pooler.url("fencepost")] * 4))
+    assert event_ids(db) == kept
+    assert count(db, "deliveries") == 2 * len(kept)
+    check(db)
 
 
 def test_an_error_that_no_smaller_batch_avoids_fails_the_step(db, step, other):

@@ -1055,6 +1055,20 @@ FAULTS: Final = [
         ("tests/history/test_retention_batches.py",),
     ),
     Fault(
+        "retention cuts no ranges for other workers",
+        "migrations/sql/0150_retention.sql",
+        "AND e.id < border_id",
+        "AND false",
+        ("tests/history/test_retention_batches.py",),
+    ),
+    Fault(
+        "retention blames an event for a failure in another range",
+        "migrations/sql/0150_retention.sql",
+        "r.range_ends[:choices]",
+        "r.range_ends",
+        ("tests/history/test_retention_batches.py",),
+    ),
+    Fault(
         "retention rests as long when it is far behind",
         "worker/jobs/retention.py",
         "took * HURRIED_REST_SHARE if is_behind else took",

@@ -40,7 +40,7 @@ def _run_batch(
 
 
 class DeleteOldDeliveriesStep:
-    """Deletes finished deliveries older than ``keep``, one worker at a time."""
+    """Deletes finished deliveries older than ``keep``, beside other workers."""
 
     def __init__(
         self, db: ReconnectingDbConnection, *, keep: timedelta, clock: Callable[[], float]

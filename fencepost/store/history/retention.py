@@ -2,6 +2,9 @@
 
 It deletes rows. Dropping daily partitions would write less WAL, but logical replication stops at a
 partition that the subscriber lacks.
+
+Workers delete different ranges of ids side by side. Call these functions outside a transaction: a
+batch is then one statement, and holds its range only for as long as PostgreSQL works on it.
 """
 
 from dataclasses import dataclass
@@ -11,7 +14,6 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
 from fencepost.store.sending.refused_rows import (
@@ -32,7 +34,7 @@ FAR_BEHIND: Final = timedelta(hours=3)
 class DeletedRowCounts:
     """The numbers of rows that one batch of retention deleted.
 
-    ``is_over`` means that nothing is due, or that another worker is deleting.
+    ``is_over`` means that no pass is due any more.
     """
 
     events: int
@@ -49,16 +51,7 @@ def delete_expired_events(
     deliveries and undiscarded dead letters stay. If a batch of size 1 fails, its event is reported
     and left for a later pass.
     """
-    with conn.transaction():
-        set_short_lock_timeout(conn)
-        try:
-            is_our_turn = conn.execute(_SQL.try_lock_due_pass).rowcount > 0
-        except psycopg.errors.LockNotAvailable:
-            raise psycopg.Rollback from None
-        if not is_our_turn:
-            return DeletedRowCounts(0, 0, is_over=True)
-        return _expire_events(conn, keep, size) if size > 1 else _expire_or_skip_event(conn, keep)
-    return DeletedRowCounts(0, 0, is_over=False)
+    return _expire_events(conn, keep, size) if size > 1 else _expire_or_skip_event(conn, keep)
 
 
 def _expire_events(conn: Connection[Any], keep: timedelta, size: int) -> DeletedRowCounts:
@@ -66,13 +59,13 @@ def _expire_events(conn: Connection[Any], keep: timedelta, size: int) -> Deleted
 
 
 def _expire_or_skip_event(conn: Connection[Any], keep: timedelta) -> DeletedRowCounts:
+    params = {"keep": keep, "position": fetch_value(conn, _SQL.read_position)}
     try:
-        with conn.transaction():
-            return _expire_events(conn, keep, 1)
+        return _expire_events(conn, keep, 1)
     except psycopg.Error as error:
         if not may_smaller_batch_help(conn, error):
             raise
-        skipped = conn.execute(_SQL.skip_next_event, {"keep": keep}).fetchone()
+        skipped = conn.execute(_SQL.skip_next_event, params).fetchone()
         if skipped is None:
             raise
         record_database_refusals(conn, "expire", {skipped[0]: error})
@@ -97,11 +90,7 @@ def delete_expired_trails(
     An event that is too large for a batch leaves those.
     Returns whether more batches remain: False if no pass is due or another worker is deleting.
     """
-    with conn.transaction():
-        set_short_lock_timeout(conn)
-        return (
-            fetch_value(conn, _SQL.delete_expired_trails, {"keep": keep, "size": size}) is not None
-        )
+    return fetch_value(conn, _SQL.delete_expired_trails, {"keep": keep, "size": size}) is not None
 
 
 def read_retention_lag(conn: Connection[Any], keep: timedelta) -> timedelta:

@@ -1,24 +1,20 @@
 -- The functions called here are in migrations/schema/retention.sql.
 
--- name: try_lock_due_pass
--- Return no row if another worker is running retention.
--- Wait for a backfill's batch, though, or a long backfill would starve retention.
-SELECT FROM webhook_retention
- WHERE due_at <= fencepost_now()
-   AND (SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_expire_events ' || current_schema(), 0)))
-   FOR UPDATE
-
 -- name: expire_events
 SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(size)s::int)
 
 -- name: delete_expired_trails
 SELECT webhook_expire_trail(%(keep)s, 10 * %(size)s::int)
 
+-- name: read_position
+SELECT last_id FROM webhook_retention
+
 -- name: skip_next_event
 -- Advance the retention pass beyond its next expired event, if there is one.
-UPDATE webhook_retention SET last_id = e.id
-  FROM (SELECT id FROM webhook_events WHERE id > (SELECT last_id FROM webhook_retention) ORDER BY id LIMIT 1) e
+UPDATE webhook_retention r SET last_id = e.id
+  FROM (SELECT id FROM webhook_events WHERE id > %(position)s ORDER BY id LIMIT 1) e
  WHERE e.id < fencepost_uuid7_floor(fencepost_now() - %(keep)s)
+   AND r.last_id = %(position)s   -- guard: no other worker has got past it meanwhile
 RETURNING e.id
 
 -- name: is_table_locked

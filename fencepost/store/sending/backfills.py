@@ -145,7 +145,6 @@ def run_backfill_batch(conn: Connection[Any], replay: Replay, part: Part, limit:
     }
     try:
         with conn.transaction(), conn.cursor(row_factory=tuple_row) as cur:
-            conn.execute(_SQL.lock_retention)
             conn.execute(_SQL.lock_discard_rules)
             conn.execute(_SQL.lock_backfill_subscription, params)
             sub = get_subscription(conn, part.subscription_id, with_removed=True)

@@ -91,11 +91,6 @@ part AS (
 )
 SELECT {columns} FROM drafted
 
--- name: lock_retention
--- Block the deletion of old events during a backfill's batch:
--- it could delete an event without seeing the deliveries that the batch adds.
-SELECT FROM webhook_retention FOR SHARE
-
 -- name: lock_discard_rules
 -- Keeps a discard of unsent events from starting during a backfill's batch. See webhook_follow_discard.
 SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_discard_rules', 0))
@@ -162,6 +157,7 @@ picked AS MATERIALIZED (
      ORDER BY l.place
      LIMIT %(limit)s
 ),
+-- The lock keeps retention and erasure from an event until they can see its new delivery.
 locked_events AS MATERIALIZED (
     SELECT e.*, p.behind, row_number() OVER (ORDER BY p.place) AS n
       FROM picked p

@@ -157,8 +157,9 @@ def test_backfill_is_safe_with_concurrent_erasure_retention_and_removal(records,
         factories.pass_time(conn, 2 * 86_400)
         with conn.transaction():
             assert batch(conn, every).skipped == 2
-            assert not retention.delete_expired_events(other, keep=timedelta(days=1)).events
+            assert retention.delete_expired_events(other, keep=timedelta(days=1)).is_over
     assert backfilled(records) == [kept]
+    assert records.value("SELECT array_agg(id) FROM webhook_events") == [kept]
 
 
 def test_replay_since_a_time_selects_by_last_failure_and_includes_retries(app, records):
