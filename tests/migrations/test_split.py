@@ -22,9 +22,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.versions]
 OWNER_LAST = (*NODES[1:], NODES[0])
 HISTORY = (
     "webhook_events", "webhook_payloads", "webhook_deliveries", "webhook_delivery_attempts",
-    "webhook_outboxes", "webhook_tenant_idempotency_keys", "webhook_idempotency_keys",
-    "webhook_rollups",
+    "webhook_published", "webhook_rollups",
 )  # fmt: skip
+KEYS = "SELECT (key, tenant, event_id, mac)::text FROM webhook_idempotency_keys ORDER BY 1"
+FORMER_KEYS = """
+    SELECT (key, tenant, event_id, mac)::text FROM webhook_tenant_idempotency_keys
+    UNION ALL SELECT (key, '', event_id, mac)::text FROM webhook_idempotency_keys ORDER BY 1"""
 CONFIGURATION = ("webhook_nodes", "webhook_tenants", "webhook_subscriptions", "webhook_sources")
 HOME_OF_ACME = "SELECT node FROM webhook_tenants WHERE id = 'acme'"
 ADD_ROW = """
@@ -98,10 +101,12 @@ def mask_url_of(row):
 
 def test_each_node_keeps_its_rows_and_serves_only_its_own_tenants(fleet, settings, make_app):
     history = {key: sorted(map(mask_url_of, rows)) for key, rows in fleet.rows(HISTORY).items()}
+    keys = {name: fleet.sql(name, FORMER_KEYS) for name in NODES}
     fleet.sql("a", "INSERT INTO webhook_answers VALUES ('', 'key', 'a secret', now())")
 
     printed = [fleet.split(name).stdout for name in OWNER_LAST]
 
+    assert {name: fleet.sql(name, KEYS) for name in NODES} == keys
     assert {key: sorted(rows) for key, rows in fleet.rows(HISTORY).items()} == history
     assert set(fleet.sql("a", "SELECT answer FROM webhook_answers WHERE tenant = ''")) == {None}
     for text in printed:

@@ -43,6 +43,27 @@ FAULTS: Final = [
             ("a notice is mailed again", "n.reason <> coalesce(n.told, 'recovered')", "true"),
         )
     ),
+    *(
+        Fault(
+            f"an upgrade {what}",
+            f"migrations/{file}",
+            right,
+            wrong,
+            ("tests/migrations/test_merged_tables.py",),
+        )
+        for what, file, right, wrong in (
+            ("copies a key that is being deleted", "versions/0145_keys.py", " FOR SHARE", ""),
+            ("copies no new key", "sql/0145_mirror_keys.sql", "AFTER INSERT OR", "AFTER"),
+            ("moves events beside a fan-out", "versions/0146_outbox.py", "_xact_lock", "_unlock"),
+            ("drops late events", "sql/0146_forward_outbox.sql", "BEFORE INSERT", "BEFORE UPDATE"),
+            (
+                "drops what an open transaction may still use",
+                "versions/0150_shut_out.py",
+                'not context.config.attributes["is_new"]',
+                "False",
+            ),
+        )
+    ),
     Fault(
         "a resend that fails takes back an arrival",
         "migrations/sql/0143_outcomes.sql",

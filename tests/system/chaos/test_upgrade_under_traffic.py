@@ -33,12 +33,18 @@ with psycopg.connect(os.environ["FENCEPOST_DATABASE_URL"]) as conn:
     for n in map(int, sys.stdin):
         terms = {"tenant": "acme", "refs": {"n": n}} if n % 2 else {}
         fencepost.publish(conn, "by.library", {"n": n}, idempotency_key=f"library-{n}", **terms)
+        if n > 10 and n % 5:  # repeats an earlier one
+            terms = {"tenant": "acme", "refs": {"n": n - 10}} if n % 2 else {}
+            fencepost.publish(
+                conn, "by.library", {"n": n - 10}, idempotency_key=f"library-{n - 10}", **terms)
         conn.commit() if n % 5 else conn.rollback()
         print("done", flush=True)
 """
-BY_SQL = (
-    "SELECT webhook_publish_json('by.sql', jsonb_build_object('n', %s::int), tenant => %s::text)"
-)
+BY_SQL = """
+SELECT webhook_publish_json('by.sql', jsonb_build_object('n', n), 'sql-' || n,
+                            tenant => CASE WHEN n %% 2 = 1 THEN 'acme' END)
+  FROM CAST(%s AS int) n
+"""
 
 
 class Traffic:
@@ -108,7 +114,9 @@ class HttpPublisher:
 
 
 def publish_by_sql(conn, n):
-    conn.execute(BY_SQL, (n, "acme" if n % 2 else None))
+    conn.execute(BY_SQL, (n,))
+    if n > 5 and n % 5:
+        conn.execute(BY_SQL, (n - 5,))  # repeats an earlier one
     conn.commit() if n % 5 else conn.rollback()
     return n % 5
 
@@ -231,8 +239,10 @@ def test_an_upgrade_shuts_out_the_old_programs_and_every_event_arrives(
         assert sent_by_old <= published_until_then
         admin = as_login(url, "postgres")
         assert run(admin, "SELECT error FROM webhook_refused_rows") == []
-        by_http = "SELECT count(*) FROM webhook_events WHERE event_type = 'by.http'"
-        assert run(admin, by_http) == [len(http.accepted)]
+        stored = "SELECT count(*) FROM webhook_events WHERE event_type ^@ 'by.'"
+        with_mac = "SELECT count(mac) FROM webhook_idempotency_keys"
+        total = len(traffic.events()) + len(http.accepted)
+        assert run(admin, stored) == run(admin, with_mac) == [total]
         Commands(environ, url).run("verify", "--all")
         with psycopg.connect(admin, autocommit=True) as conn:
             conn.execute("SELECT set_config('search_path', 'webhooks, public', false)")
