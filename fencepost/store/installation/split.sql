@@ -132,7 +132,7 @@ UPDATE webhook_tenant_tokens k SET revoked_at = fencepost_now() FROM foreign_ten
 ALTER TABLE webhook_tenants DISABLE TRIGGER webhook_tenants_sources;
 UPDATE webhook_tenants t
    SET removed_at = fencepost_now(), erased_at = fencepost_now(), paused_reason = NULL, told_reason = NULL,
-       max_in_flight = NULL, rate_limit_per_second = NULL, max_endpoints = NULL, contacts = '{}', features = '{}'
+       max_in_flight = NULL, rate_limit_per_second = NULL, contacts = '{}', features = '{}'
   FROM foreign_tenants f WHERE t.id = f.id;
 ALTER TABLE webhook_tenants ENABLE TRIGGER webhook_tenants_sources;
 DELETE FROM webhook_removals r USING foreign_tenants f WHERE r.tenant = f.id;
