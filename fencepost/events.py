@@ -5,7 +5,7 @@ import dataclasses
 import json
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
@@ -91,6 +91,10 @@ class NewEvent:
             object.__setattr__(self, "refs", check_refs(self.refs))
         if self.subscription is not None:
             object.__setattr__(self, "subscription", check_subscription_id(self.subscription))
+
+
+make_event: Final[Callable[..., NewEvent]] = NewEvent
+"""``NewEvent`` with looser argument types, for ids that are numbers or UUIDs and become text."""
 
 
 class InvalidJsonError(InvalidInputError):

@@ -73,10 +73,6 @@ def _producer_of_this_process() -> Producer:
     return Producer.of(load_producer_settings())
 
 
-make_event: Final[Callable[..., NewEvent]] = NewEvent
-"""``NewEvent`` with looser argument types, for ids that are numbers or UUIDs and become text."""
-
-
 class Published(NamedTuple):
     """The new event's id or, for a duplicate, the id of the original."""
 

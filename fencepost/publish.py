@@ -18,6 +18,7 @@ from fencepost.events import (
     JSON_CONTENT_TYPE,
     TEST_EVENT_TYPE,
     encode_payload,
+    make_event,
 )
 from fencepost.producer import (
     Installation,
@@ -27,7 +28,6 @@ from fencepost.producer import (
     SealedEvent,
     _producer_of_this_process,
     error_text_with_event_number,
-    make_event,
     raise_if_event_refused,
 )
 from fencepost.relay import rows as outbox_rows

@@ -21,5 +21,7 @@ def format_csv_lines(rows: Iterable[Iterable[object]]) -> str:
 
 def escape_csv_cell(value: object) -> str:
     """Escape a cell against spreadsheet formulas and terminal control sequences."""
-    text = "" if value is None else escape_multiline_text(str(value))
-    return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA_PREFIXES) else text
+    if not isinstance(value, str):
+        return "" if value is None else str(value)
+    text = escape_multiline_text(value)
+    return f"'{text}" if text.startswith(_FORMULA_PREFIXES) else text

@@ -303,6 +303,7 @@ def limits() -> str:
             "Size of a batch": setting("max_batch_bytes"),
             "Other bodies, apart from event types": _size(requests.MAX_BODY_BYTES),
             "Items on a page": shapes.MAX_LIMIT,
+            "Deliveries on a page": shapes.MAX_DELIVERY_LIMIT,
             "Values of one filter": filters.MAX_VALUES_PER_FILTER,
             "Characters in a reason": text.MAX_AUDIT_REASON_LENGTH,
             "Life of a token, if it has one": _time(timedelta(identities.MAX_TOKEN_LIFETIME_DAYS)),

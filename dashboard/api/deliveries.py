@@ -48,7 +48,7 @@ def list_deliveries() -> ListResponse[shapes.Delivery]:
         raise InvalidInputError("sort", "sort is newest or oldest")
     is_oldest_first = order == "oldest"
     cursor_scope = f"{scope.fingerprint()} {order}" if is_oldest_first else scope.fingerprint()
-    window = decode_pagination_cursors(cursor_scope)
+    window = decode_pagination_cursors(cursor_scope, shapes.MAX_DELIVERY_LIMIT)
     page = ops.deliveries.list_delivery_page(
         ctx,
         ops.deliveries.fill_derived_filter_fields(ctx, scope),

@@ -362,7 +362,7 @@ def check_query_parameters(view: Callable[..., Any], args: MultiDict[str, str]) 
             raise InvalidInputError(name, f"The parameter {name} is missing.")
 
 
-def read_pagination_parameters() -> PaginationParameters:
+def read_pagination_parameters(max_limit: int = MAX_LIMIT) -> PaginationParameters:
     """Read and validate ``limit``, ``after`` and ``before``."""
     after, before = request.args.get("after"), request.args.get("before")
     if after is not None and before is not None:
@@ -370,13 +370,14 @@ def read_pagination_parameters() -> PaginationParameters:
     for name, cursor in (("after", after), ("before", before)):
         if cursor is not None and not 0 < len(cursor) <= MAX_CURSOR:
             raise InvalidInputError(name, "Invalid cursor. Use next or prev from a response.")
-    return PaginationParameters(_parse_page_limit(request.args.get("limit")), after, before)
+    limit = _parse_page_limit(request.args.get("limit"), max_limit)
+    return PaginationParameters(limit, after, before)
 
 
-def _parse_page_limit(text: str | None) -> int:
+def _parse_page_limit(text: str | None, maximum: int) -> int:
     if text is None:
         return DEFAULT_LIMIT
-    is_short_number = text.isascii() and text.isdecimal() and len(text) <= 3  # noqa: PLR2004
-    if not (is_short_number and 0 < int(text) <= MAX_LIMIT):
-        raise InvalidInputError("limit", f"limit must be a whole number from 1 to {MAX_LIMIT}.")
+    is_short_number = text.isascii() and text.isdecimal() and len(text) <= len(str(maximum))
+    if not (is_short_number and 0 < int(text) <= maximum):
+        raise InvalidInputError("limit", f"limit must be a whole number from 1 to {maximum}.")
     return int(text)

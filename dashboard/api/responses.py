@@ -10,7 +10,7 @@ from flask import request
 from fencepost.dashboard.api.requests import read_pagination_parameters
 from fencepost.dashboard.runtime import process_services
 from fencepost.deliveries.pagination import KeysetPosition, Page
-from fencepost.shapes import Listing
+from fencepost.shapes import MAX_LIMIT, Listing
 
 type ResponseHeaders = dict[str, str]
 
@@ -67,9 +67,9 @@ class DecodedPaginationParams:
     before: KeysetPosition | None
 
 
-def decode_pagination_cursors(scope: str) -> DecodedPaginationParams:
+def decode_pagination_cursors(scope: str, max_limit: int = MAX_LIMIT) -> DecodedPaginationParams:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
-    window = read_pagination_parameters()
+    window = read_pagination_parameters(max_limit)
     cursors = process_services().cursor_codec()
     return DecodedPaginationParams(
         window.limit,

@@ -20,7 +20,7 @@ from fencepost.client.connection import (
     UnavailableError,
 )
 from fencepost.client.fencepost import Fencepost
-from fencepost.producer import NewEvent
+from fencepost.events import NewEvent
 
 __all__ = [
     "ApiError",

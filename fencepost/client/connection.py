@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 from random import SystemRandom
-from typing import Any, Final, cast
+from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 import requests
@@ -17,17 +17,20 @@ from requests import Response
 from urllib3.exceptions import NewConnectionError
 
 from fencepost import __version__
-from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload, id_as_text, with_ids_as_text
 from fencepost.ids import uuid7
 from fencepost.trust.adapter import SystemTrustAdapter
 
+type ResponseJson = Any
+"""A response is not validated, because newer servers return more fields and older servers fewer."""
+
 API_PATH_PREFIX: Final = "/api/v1"
 
 _CONNECT_READ_TIMEOUT_SECONDS: Final = (5.0, 30.0)  # timeouts for connecting and for each read
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
-_MAX_PAGE_SIZE: Final = 100
+_PAGE_SIZE: Final = 100
+_DELIVERY_PAGE_SIZE: Final = 1_000
 _MAX_RETRY_DELAY: Final = timedelta(minutes=1)
 _RETRYABLE_STATUSES: Final = frozenset({429, 502, 503, 504})
 _ALWAYS_RETRYABLE_STATUSES: Final = frozenset({429, 503})
@@ -42,7 +45,7 @@ class ApiConnection:
         # Reject a malformed token here, because the error that requests raises would quote it.
         if not (self._token.isascii() and self._token.isprintable()):
             raise ValueError("the token contains a line end or another character that no token has")
-        self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
+        self._max_attempts = retries + 1
         self._random = SystemRandom()
         self._session = requests.Session()
         self._session.mount("https://", SystemTrustAdapter())
@@ -68,7 +71,7 @@ class ApiConnection:
         )
         attempt = 1
         while True:
-            is_last = attempt == self._policy.max_attempts
+            is_last = attempt == self._max_attempts
             retry_after = None
             try:
                 response = self._send_once(method, path, options)
@@ -85,16 +88,16 @@ class ApiConnection:
                 )
                 if is_last or api_error.status not in retry_statuses:
                     raise api_error
-                retry_after = parse_retry_after(
-                    response.headers.get("Retry-After"), datetime.now(UTC)
-                )
+                retry_after = response.headers.get("Retry-After")
             self._wait_before_retry(attempt, retry_after)
             attempt += 1
 
-    def _wait_before_retry(self, attempt: int, retry_after: timedelta | None) -> None:
-        wait = max(
-            self._policy.delay_with_jitter(attempt, self._random), retry_after or timedelta()
-        )
+    def _wait_before_retry(self, attempt: int, retry_after: str | None) -> None:
+        from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
+
+        policy = RetryPolicy(self._max_attempts, timedelta(seconds=0.25), timedelta(seconds=10))
+        requested = parse_retry_after(retry_after, datetime.now(UTC)) or timedelta()
+        wait = max(policy.delay_with_jitter(attempt, self._random), requested)
         threading.Event().wait(min(wait, _MAX_RETRY_DELAY).total_seconds())
 
     def _send_once(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
@@ -111,69 +114,49 @@ class ApiConnection:
             raise requests.ConnectionError("the answer was cut off")
         return response
 
-    # In the methods below, ``_shape`` only gives the result its static type. Responses are not
-    # validated, because newer servers return more fields and older servers fewer.
-
-    def get[ResponseT](
-        self, _shape: type[ResponseT], *segments: object, **params: object
-    ) -> ResponseT:
+    def get(self, *segments: object, **params: object) -> ResponseJson:
         """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""
         for name, value in params.items():
             # requests would drop an empty list, which would silently remove that list filter.
             if isinstance(value, list | tuple | set | frozenset) and not value:
                 raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
         params = {name: _as_query_value(value) for name, value in params.items()}
-        return cast(
-            "ResponseT",
-            self.send_with_retries("GET", _build_api_path(segments), params=params).json(),
-        )
+        return self.send_with_retries("GET", _build_api_path(segments), params=params).json()
 
-    def post[ResponseT](
-        self, _shape: type[ResponseT], *segments: object, **fields: object
-    ) -> ResponseT:
+    def post(self, *segments: object, **fields: object) -> ResponseJson:
         """POST the fields that are not None. A response without a body gives an empty object."""
         response = self.send_with_retries(
             "POST", _build_api_path(segments), **_post_body_and_headers(fields)
         )
-        return cast(
-            "ResponseT", {} if response.status_code == HTTPStatus.NO_CONTENT else response.json()
-        )
+        return {} if response.status_code == HTTPStatus.NO_CONTENT else response.json()
 
-    def create[ResponseT](
-        self, _shape: type[ResponseT], *segments: object, **fields: object
-    ) -> ResponseT:
+    def create(self, *segments: object, **fields: object) -> ResponseJson:
         """Like ``post``, but also retry after a lost response, using the idempotency key."""
         response = self.send_with_retries(
             "POST", _build_api_path(segments), is_creating=True, **_post_body_and_headers(fields)
         )
-        return cast("ResponseT", response.json())
+        return response.json()
 
-    def patch[ResponseT](
-        self, _shape: type[ResponseT], *segments: object, **fields: object
-    ) -> ResponseT:
+    def patch(self, *segments: object, **fields: object) -> ResponseJson:
         """PATCH the fields. None resets a field to its default."""
-        return cast(
-            "ResponseT",
-            self.send_with_retries(
-                "PATCH", _build_api_path(segments), json=_fields_as_json(fields)
-            ).json(),
-        )
+        return self.send_with_retries(
+            "PATCH", _build_api_path(segments), json=_fields_as_json(fields)
+        ).json()
 
     def delete(self, *segments: object) -> None:
         """DELETE a resource."""
         self.send_with_retries("DELETE", _build_api_path(segments))
 
-    def list[ResponseT](
-        self, _shape: type[ResponseT], *segments: object, **params: object
-    ) -> Iterator[ResponseT]:
-        """Iterate over all pages of a list."""
-        page_params: dict[str, object] = {"limit": _MAX_PAGE_SIZE}
+    def list(self, *segments: object, **params: object) -> Iterator[ResponseJson]:
+        """Iterate over all pages of a list. The first is small, since many callers read no more."""
+        later_size = _DELIVERY_PAGE_SIZE if segments == ("deliveries",) else _PAGE_SIZE
+        page_params: dict[str, object] = {"limit": _PAGE_SIZE}
         while True:
-            page = self.get(dict[str, Any], *segments, **params, **page_params)
+            page = self.get(*segments, **params, **page_params)
             yield from page["data"]
             if page["next"] is None:
                 return
-            page_params["after"] = page["next"]
+            page_params = {"limit": later_size, "after": page["next"]}
 
     def _add_bearer_token(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         request.headers["Authorization"] = f"Bearer {self._token}"

@@ -8,7 +8,7 @@ from typing import Any, Self, Unpack
 from urllib.parse import quote
 
 from fencepost import events as payloads
-from fencepost import shapes, traces
+from fencepost import traces
 from fencepost.client import resources
 from fencepost.client.connection import (
     API_PATH_PREFIX,
@@ -17,9 +17,9 @@ from fencepost.client.connection import (
     UnavailableError,
     new_idempotency_key,
 )
+from fencepost.client.lazy import shapes
 from fencepost.client.resources import ResourceId, TimeRangeBound, scope
-from fencepost.producer import NewEvent, make_event
-from fencepost.shapes import ActionTraits
+from fencepost.events import NewEvent, make_event
 
 _NDJSON_CONTENT_TYPE = "application/x-ndjson"
 
@@ -120,7 +120,7 @@ class Fencepost:
 
     def event(self, event_id: ResourceId) -> shapes.Event:
         """Return an event. Its ``deliveries`` are None until it has been fanned out."""
-        return self._api.get(shapes.Event, "events", event_id)
+        return self._api.get("events", event_id)
 
     def events(
         self,
@@ -135,17 +135,15 @@ class Fencepost:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
         traits = {"tenant": tenant, "q": q, "type": event_type, "passed_by": passed_by}
         filters = {name: each for name, each in traits.items() if each is not None}
-        return self._api.list(
-            shapes.LoggedEvent, "events", **resources.scope(since, until, filters)
-        )
+        return self._api.list("events", **resources.scope(since, until, filters))
 
     def erase_event(self, event_id: ResourceId, *, reason: str | None = None) -> shapes.Event:
         """Permanently delete an event's payload, references and responses. Timelines are kept."""
-        return self._api.post(shapes.Event, "events", event_id, "erase", reason=reason)
+        return self._api.post("events", event_id, "erase", reason=reason)
 
     def listen(self, **terms: Unpack[shapes.ListenRequest]) -> shapes.PollResult:
         """Poll for the events after ``cursor``. Omit it to start listening. This is audited."""
-        return self._api.post(shapes.PollResult, "listen", "poll", **terms)
+        return self._api.post("listen", "poll", **terms)
 
     def stats(
         self,
@@ -156,11 +154,11 @@ class Fencepost:
         tenant: str | None = None,
     ) -> shapes.Stats:
         """Return the success rate and other statistics, by default of the last 24 hours."""
-        return self._api.get(shapes.Stats, "stats", **scope(since, until), sub=sub, tenant=tenant)
+        return self._api.get("stats", **scope(since, until), sub=sub, tenant=tenant)
 
     def keys(self) -> shapes.Keys:
         """List encryption key ids and the deliveries waiting for a key."""
-        return self._api.get(shapes.Keys, "keys")
+        return self._api.get("keys")
 
     def steps(
         self,
@@ -171,31 +169,29 @@ class Fencepost:
         tenant: str | None = None,
     ) -> shapes.TimeSeries:
         """Return statistics as a time series."""
-        return self._api.get(
-            shapes.TimeSeries, "stats", "steps", **scope(since, until), sub=sub, tenant=tenant
-        )
+        return self._api.get("stats", "steps", **scope(since, until), sub=sub, tenant=tenant)
 
     def search(self, text: str, *, tenant: str | None = None) -> list[shapes.SearchResult]:
         """Search by reference, or by id, idempotency key or name, or a prefix of one."""
-        return self._api.get(shapes.SearchResults, "search", q=text, tenant=tenant)["data"]
+        return self._api.get("search", q=text, tenant=tenant)["data"]
 
     def alerts(self) -> list[shapes.Alert]:
         """List open and recently closed alerts."""
-        return self._api.get(shapes.Alerts, "alerts")["data"]
+        return self._api.get("alerts")["data"]
 
     def workers(self) -> shapes.Workers:
         """List workers and the latest fenced writes."""
-        return self._api.get(shapes.Workers, "workers")
+        return self._api.get("workers")
 
     def actions(
         self,
         *,
         since: TimeRangeBound = None,
         until: TimeRangeBound = None,
-        **traits: Unpack[ActionTraits],
+        **traits: Unpack[shapes.ActionTraits],
     ) -> Iterator[shapes.AuditEntry]:
         """List audit log entries, newest first."""
-        return self._api.list(shapes.AuditEntry, "audit", **scope(since, until, traits))
+        return self._api.list("audit", **scope(since, until, traits))
 
     def is_alive(self) -> bool:
         """Return whether the server responds."""

@@ -18,9 +18,8 @@ from fencepost.models import Delivery, Event
 from fencepost.operations.context import OperationContext
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.events import (
-    RefsAndIdempotencyKey,
     hash_ref,
-    read_refs_and_idempotency_keys,
+    read_refs_by_event,
 )
 from fencepost.store.history.row_timelines import read_trail_starts
 from fencepost.text import check_single_line_text
@@ -113,10 +112,11 @@ def search(
 def read_event_references(ctx: OperationContext, rows: Sequence[Delivery]) -> list[tuple[str, ...]]:
     """Return the event references of each delivery. They are empty if no keyring is configured."""
     ids = {row.event_id for row in rows}
-    identifiers: Mapping[UUID, RefsAndIdempotencyKey] = {}
+    refs: Mapping[UUID, Mapping[str, str]] = {}
     with suppress(SettingsError):
-        identifiers = read_refs_and_idempotency_keys(ctx.conn, keyring=ctx.keyring, event_ids=ids)
-    return [identifiers.get(row.event_id, RefsAndIdempotencyKey()).refs for row in rows]
+        refs = read_refs_by_event(ctx.conn, keyring=ctx.keyring, event_ids=ids)
+    values = {id_: tuple(value for _, value in sorted(each.items())) for id_, each in refs.items()}
+    return [values.get(row.event_id, ()) for row in rows]
 
 
 def read_times_of_receipt(ctx: OperationContext, rows: Sequence[Delivery]) -> list[datetime]:

@@ -6,10 +6,10 @@ from typing import Final
 from uuid import UUID
 
 from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
-from fencepost.events import JSON_CONTENT_TYPE
+from fencepost.events import JSON_CONTENT_TYPE, make_event
 from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventLine
 from fencepost.operations.context import OperationContext
-from fencepost.producer import NewEvent, Published, make_event
+from fencepost.producer import NewEvent, Published
 from fencepost.publish import publish_event_batch
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.traces import Trace

@@ -16,6 +16,7 @@ from fencepost.text import MAX_AUDIT_REASON_LENGTH
 
 DEFAULT_LIMIT: Final = 50
 MAX_LIMIT: Final = 100
+MAX_DELIVERY_LIMIT: Final = 1_000  # a delivery costs less to list than the call does
 MAX_CURSOR: Final = 1024
 SEARCH_KINDS: Final = ("delivery", "event", "replay", "subscription", "tenant", "worker")
 BULK_STATES: Final = ("DRAFT", "RUNNING", "PAUSED", "CANCELLED", "DONE", "FAILED")

@@ -8,6 +8,7 @@ import base64
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from types import NoneType
 from typing import Final, Protocol, cast, overload
 from uuid import UUID
 
@@ -47,6 +48,7 @@ def format_rfc3339(at: datetime | None) -> str | None:
     return at.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
+_JSON_SCALAR_TYPES: Final = frozenset({NoneType, str, int, bool})
 _OPTIONAL_RESPONSE_FIELDS: Final = frozenset({"warnings", "waiting", "unsent"})
 """Fields that only some responses have. The caller adds them."""
 
@@ -65,6 +67,8 @@ def json_from_attributes[ShapeT](
 
 
 def _to_json_value(value: object) -> object:
+    if type(value) in _JSON_SCALAR_TYPES:
+        return value
     if isinstance(value, datetime):
         return format_rfc3339(value)
     if isinstance(value, Mapping):

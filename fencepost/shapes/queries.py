@@ -18,6 +18,7 @@ from fencepost.shapes.common import (
     DEFAULT_LIMIT,
     LINE,
     MAX_CURSOR,
+    MAX_DELIVERY_LIMIT,
     MAX_LIMIT,
     Id,
     Reference,
@@ -148,6 +149,9 @@ class DeliveryFilter(DeliveryTraits, Range, total=False):
 class DeliveryQuery(DeliveryFilter, Window, total=False):
     """Parameters for listing deliveries."""
 
+    limit: Annotated[
+        int, Meta(ge=1, le=MAX_DELIVERY_LIMIT, extra_json_schema={"default": DEFAULT_LIMIT})
+    ]
     sort: Annotated[Literal["newest", "oldest"], Meta(description="sort order")]
 
 

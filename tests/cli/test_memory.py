@@ -3,10 +3,13 @@
 import signal
 import subprocess
 import sys
+from typing import get_type_hints
 
 import pytest
 from alembic.script import ScriptDirectory
 
+from fencepost import shapes
+from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.resources import resource_path
 from fencepost.store.schema import head_revision
@@ -101,6 +104,12 @@ def test_a_setting_gives_the_dashboard_more_processes(settings):
 def test_the_supervisor_of_workers_imports_no_library():
     found = python("import sys, fencepost.local.workers; print(*sys.modules)").split()
     assert set(found) & (NEVER | OF_PAGES | OF_WORK) == set()
+
+
+def test_the_client_imports_its_shapes_only_when_an_annotation_is_read():
+    found = python("import sys, fencepost.client; print(*sys.modules)").split()
+    assert {"psycopg", "fencepost.shapes", "fencepost.models"}.isdisjoint(found)
+    assert get_type_hints(Fencepost.event)["return"] is shapes.Event
 
 
 @pytest.mark.parametrize("first", ["fencepost", "fencepost.publish"])

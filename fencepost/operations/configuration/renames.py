@@ -25,7 +25,9 @@ def find_renames(
     The URL decides, if the subscription would be removed or would get some of the same events.
     Whatever has several partners is a problem of the file.
     """
-    by_url = _group_by_url(ctx, unlisted if entries else ())
+    if not (entries and unlisted):
+        return {}
+    by_url = _group_by_url(ctx, unlisted)
     renames = {}
     twins = {}
     for entry in entries:
@@ -48,6 +50,8 @@ def refuse_exchanged_urls(
 ) -> None:
     """Refuse to pass a URL between subscriptions, since their names may have passed instead."""
     by_url = _group_by_url(ctx, [*filter(None, namesakes.values()), *pruned])
+    if not by_url:
+        return
     holders = {
         entry: by_url[entry.fields.get("tenant"), _normal_url(ctx, entry)] for entry in namesakes
     }

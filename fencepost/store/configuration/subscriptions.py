@@ -8,7 +8,7 @@ raises KeyUnavailableError if the workers have none of the keyring's keys.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, LiteralString, cast
 from uuid import UUID
 
@@ -473,6 +473,7 @@ def with_automatic_stop(statement: LiteralString, cause: ChangeCause) -> Literal
     return composed.as_string()
 
 
+@cache
 def _with_written_options(statement: LiteralString, *, has_metadata: bool) -> str:
     """Fill in the options to write. A tenant's view masks ``metadata``, and so cannot write it."""
     names = [name for name in _OPTION_FIELD_NAMES if has_metadata or name != "metadata"]

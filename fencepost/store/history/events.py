@@ -231,7 +231,7 @@ def _decrypt_refs_of_events(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> Iterator[tuple[UUID, Mapping[str, str], str | None]]:
     for id_, clear, sealed, key in conn.execute(
-        _SQL.read_refs_and_idempotency_keys, {"ids": list(event_ids)}
+        _SQL.read_refs_and_idempotency_keys, {"ids": encode_uuid_array(event_ids)}
     ):
         refs: Mapping[str, str] = {}
         with suppress(KeyUnavailableError, UndecryptableError):

@@ -81,7 +81,7 @@ SELECT r.event_id, r.clear, r.sealed FROM webhook_references r WHERE r.event_id 
 SELECT e.id AS event_id, r.clear, r.sealed, e.idempotency_key
   FROM webhook_events e
   LEFT JOIN LATERAL (SELECT r.clear, r.sealed FROM webhook_references r WHERE r.event_id = e.id LIMIT 1) r ON true
- WHERE e.id = ANY (%(ids)s)
+ WHERE e.id = ANY (%(ids)s::uuid[])
 
 -- name: read_refs_in_outbox
 SELECT r.event_id, r.clear, r.sealed

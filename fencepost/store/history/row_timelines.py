@@ -8,7 +8,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.queries import load_named_statements
+from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, fetch_value
 
 _SQL = load_named_statements("history/row_timelines.sql")
@@ -38,7 +38,7 @@ def read_timeline_markers(conn: Connection[Any], ids: Sequence[UUID]) -> list[Ti
 
 def read_trail_starts(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, datetime]:
     """Return the time of each delivery's first trail row."""
-    return dict(conn.execute(_SQL.read_trail_starts, {"ids": list(ids)}).fetchall())
+    return dict(conn.execute(_SQL.read_trail_starts, {"ids": encode_uuid_array(ids)}).fetchall())
 
 
 def count_fenced_writes(conn: Connection[Any], ids: Sequence[UUID]) -> int:

@@ -258,11 +258,12 @@ def use_figures(fencepost: Fencepost) -> None:
     assert fencepost.document()["openapi"].startswith("3.1")
 
 
-def test_list_iterates_over_all_pages(fencepost: Fencepost, records: Records) -> None:
+def test_list_iterates_over_all_pages(fencepost, records, asked):
     sub = records.subscription("long")
-    made = records.deliveries(sub.id, 205)
+    made = records.deliveries(sub.id, 1105)
     found = [each["id"] for each in fencepost.deliveries.list(sub=str(sub.id))]
     assert sorted(found) == sorted(map(str, made))
+    assert len(asked) == 3
 
 
 @pytest.mark.slow

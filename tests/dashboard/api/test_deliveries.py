@@ -177,7 +177,7 @@ def test_list_filters_select_the_matching_deliveries(
         ("min_attempts=-1", "min_attempts"),
         ("discarded=yes", "discarded"),
         ("limit=0", "limit"),
-        ("limit=101", "limit"),
+        ("limit=1001", "limit"),
         ("page=2", "page"),
         ("sort=id;drop+table", "sort"),
         ("after=nothing", "after"),
