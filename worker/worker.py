@@ -46,6 +46,7 @@ from fencepost.worker.loop import (
 )
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
+from fencepost.worker.sending.buckets import BucketSharing
 from fencepost.worker.sending.claim import ClaimStep
 from fencepost.worker.sending.expressions import ExpressionQueue
 from fencepost.worker.sending.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
@@ -369,6 +370,7 @@ class Worker:
             on_unchecked=on_unchecked,
             turn=self.in_flight.fan_out_turn,
             busy_count=self.in_flight.take_busy_count,
+            choose_share=BucketSharing(self.worker_id, monotonic_seconds).choose_share,
         )
         loop = self._make_step_thread("fanout", self._jobs.make_supervised_step("fan-out", fan_out))
         if self._settings.doorbell:

@@ -1,5 +1,23 @@
-CREATE OR REPLACE FUNCTION webhook_fan_out(
-    worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid,
+ALTER TABLE webhook_workers ADD COLUMN shares_until timestamptz;
+
+CREATE FUNCTION webhook_lock_buckets(buckets bigint[]) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    bucket integer;
+BEGIN
+    FOREACH bucket IN ARRAY buckets LOOP
+        -- The outbox's lock 0 is that of webhook_ring.
+        IF NOT pg_try_advisory_xact_lock('webhook_tenant_outbox'::regclass::oid::integer, bucket + 1) THEN
+            RETURN false;
+        END IF;
+    END LOOP;
+    RETURN true;
+END $$;
+
+DROP FUNCTION webhook_fan_out;
+CREATE FUNCTION webhook_fan_out(
+    worker text, buckets bigint[], event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid,
     changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[],
     filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval,
     slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[],
@@ -23,8 +41,8 @@ DECLARE
     key_tenants text[];
 BEGIN
     deliveries := 0;
-    -- One worker at a time, so that deliveries are created in publishing order.
-    IF NOT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) THEN
+    -- Whoever turns on "ordered" or starts a discard takes the first lock exclusively, and so waits for every fan-out.
+    IF NOT (pg_try_advisory_xact_lock_shared(hashtextextended('webhook_fan_out', 0)) AND webhook_lock_buckets(buckets)) THEN
         outcome := 'taken';
         RETURN NEXT;
         RETURN;
@@ -46,6 +64,12 @@ BEGIN
     IF EXISTS (SELECT FROM webhook_discard_rules r WHERE r.state IN ('RUNNING', 'DONE', 'FAILED')) THEN
         discarded := (SELECT array_agg(DISTINCT e.event_id) FROM webhook_discarded_events e WHERE e.event_id = ANY (event_ids));
         IF discarded IS NOT NULL THEN
+            -- One at a time updates the rules' counts. A wait for that could time out, and set an event aside.
+            IF NOT pg_try_advisory_xact_lock('webhook_discard_rules'::regclass::oid::integer, 0) THEN
+                outcome := 'taken';
+                RETURN NEXT;
+                RETURN;
+            END IF;
             slots := 0;
         END IF;
     END IF;

@@ -4,6 +4,8 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import asyncpg
@@ -33,7 +35,8 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.sending.fanout import NotifyListener
 from fencepost.worker.worker import Worker
 from support import libraries
-from support.factories import subscribe
+from support.factories import stop_time, subscribe
+from support.fan_outs import TENANTS
 from support.invariants import check
 from support.postgres import Pooler, pooling
 from support.receiver import Receiver
@@ -430,3 +433,26 @@ def test_worker_dashboard_and_producers_work_and_leave_no_session_state(
     with app.app_context():
         models.engine.dispose()
     records.close()
+
+
+@pytest.mark.programs
+def test_workers_share_the_buckets_through_the_pooler(pooler, db, login):
+    name = login("worker")
+    stop_time(db, datetime.now(UTC))
+    events = [
+        db.execute("SELECT webhook_publish('a.b', '{}', tenant => %s::text)", [each]).fetchone()
+        for each in TENANTS
+    ]
+    db.execute(
+        "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, revision)"
+        " SELECT id, 'n', 'v', 't', 1, '9999' FROM unnest(ARRAY['a', 'b']) id"
+    )
+    with connect(pooler.url(name), role="worker") as conn:
+        join = partial(fanout.join_sharing, conn, duration=timedelta(hours=1))
+        join("a")
+        batches = [fanout.read_outbox(conn, 9, share=join(id_)) for id_ in "ba"]
+        assert sorted((row.event_id,) for (row,) in batches) == sorted(events)
+        for (row,) in batches:
+            sealed = fanout.NewlySealedPayload("k", b"sealed", None)
+            assert fanout.fan_out(conn, [(row, sealed)], worker_id="w").outcome == "done"
+    assert left_behind(pooler, name) == []

@@ -118,6 +118,9 @@ FAULTS: Final = read("""
 10 frozen for longer than its lease | SIGSTOP, another worker, SIGCONT
   system/chaos/crashes: frozen worker is fenced out after another takes over
   system/chaos/crashes: worker frozen after its claim does not send on a lost lease
+  system/chaos/order: order holds while four workers share the fan out and are killed and frozen
+  worker/sending/fanout/buckets: a silent workers buckets are taken over within two seconds
+  worker/sending/fanout/buckets: a write commits although its worker does not read the result
 11 frozen just before it sends a request | SIGSTOP at the moment `attempted`
   system/chaos/interleavings: request is not sent if its lease expired just before sending
   system/chaos/exactly_once: a request of a worker that was fenced out changes nothing

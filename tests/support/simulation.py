@@ -37,6 +37,7 @@ from fencepost.store.sending.replays import draft_replay
 from fencepost.worker.jobs.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import describe, schedule_of, subscribe
+from support.fan_outs import TENANTS, skip_outbox_ids
 from support.invariants import check
 from support.payloads import invoice
 from support.receiver import Received
@@ -160,6 +161,7 @@ class Simulation:
         columns |= schedule_of(terms) | terms
         id_, secret = subscribe(self.root, self.endpoint_keyring, "http://127.0.0.1/", **columns)
         self.witness.secrets[id_].append(secret)
+        self.witness.tenants[id_] = terms.get("tenant")
 
     # time
 
@@ -174,7 +176,7 @@ class Simulation:
 
     # producers and receivers
 
-    def publish(self, count: int) -> None:
+    def publish(self, count: int, tenant: str | None = None) -> None:
         """Publish events, whose payloads differ in size, and now and then switch compression."""
         self.wait(0.001)
         for _ in range(count):
@@ -182,10 +184,11 @@ class Simulation:
             if number % 5 == 4:
                 compression.save_choice(self.root, compress=not compression.read_choice(self.root))
             payload = invoice(PAYLOAD_SIZES[number % len(PAYLOAD_SIZES)], number)
-            row = self.root.execute("SELECT webhook_publish('a.b', %s)", (payload,)).fetchone()
+            publishing = "SELECT webhook_publish('a.b', %s, tenant => %s::text)"
+            row = self.root.execute(publishing, (payload, tenant)).fetchone()
             assert row is not None
             self.witness.payloads[row[0]] = payload
-            self.witness.owed |= {(row[0], id_) for id_ in self.witness.secrets}
+            self.witness.owe(row[0], tenant)
 
     def answer(self, which: int, reply: AttemptResult) -> bool:
         """Respond to one open request. Return False if there is none."""
@@ -571,7 +574,15 @@ def publish_mismatch(simulation: Simulation, which: int) -> None:
     simulation.root.execute(publishing, (b'"text"',))
     ((event_id,),) = simulation.root.execute(publishing, (valid,))
     simulation.witness.payloads[event_id] = valid
-    simulation.witness.owed |= {(event_id, id_) for id_ in simulation.witness.secrets}
+    simulation.witness.owe(event_id, None)
+
+
+def burst(simulation: Simulation, which: int) -> None:
+    """Make the workers share the buckets, with an ordered subscription for one tenant or all."""
+    simulation.subscribe(tenant=(*TENANTS, "*")[which % 3], ordered=True)
+    for tenant in (*TENANTS, None, *TENANTS):
+        simulation.publish(1, tenant)
+        skip_outbox_ids(simulation.root, 100)
 
 
 def rotate(simulation: Simulation, which: int) -> None:
@@ -607,7 +618,7 @@ def kill(simulation: Simulation, which: int) -> None:
 ACTS: Final[Sequence[Act]] = (
     *[replay] * 4, *[discard] * 2, *[replay_many] * 3, *[discard_many] * 2, pause, resume, resume,
     remove, rotate, revoke, change_keys, restart, kill, hold, release, release,
-    add_under_fast_clock, publish_mismatch, *[steer_replay] * 3,
+    add_under_fast_clock, publish_mismatch, *[steer_replay] * 3, burst,
 )  # fmt: skip
 
 
@@ -643,6 +654,8 @@ class Witness:
         self._conn, self._now = conn, now
         self.secrets: defaultdict[UUID, list[str]] = defaultdict(list)
         """Every signing secret that each subscription has had."""
+        self.tenants: dict[UUID, object] = {}
+        """The tenant of each subscription that has one."""
         self.payloads: dict[UUID, bytes] = {}
         """What was published, by event."""
         self.owed: set[tuple[UUID, UUID]] = set()
@@ -651,6 +664,11 @@ class Witness:
         self.holds: dict[UUID, int] = {}
         """For each standing hold, how many attempts had been recorded when it began."""
         self.wrong: list[str] = []
+
+    def owe(self, event_id: UUID, tenant: str | None) -> None:
+        """Expect an event at each subscription of its tenant."""
+        takers = [id_ for id_ in self.secrets if self.tenants.get(id_) in (tenant, "*")]
+        self.owed |= {(event_id, id_) for id_ in takers}
 
     def see_hold(self, id_: UUID) -> None:
         self.holds.setdefault(id_, self._count_attempts())
@@ -711,3 +729,9 @@ class Witness:
             found[:2],
         ).fetchall()
         assert overtaken == []
+        left_in_outbox = self._conn.execute(
+            "SELECT o.event_id, s.id FROM webhook_tenant_outbox o, webhook_subscriptions s"
+            " WHERE s.id = %s AND s.ordered AND o.id < %s",
+            found[:2],
+        )
+        assert self.owed.isdisjoint(left_in_outbox)

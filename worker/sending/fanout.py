@@ -6,6 +6,7 @@ import select
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import psycopg
@@ -19,11 +20,13 @@ from fencepost.expressions.source import any_expression_reads_refs, find_fields_
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.sending import fanout, refused_rows
 from fencepost.store.sending.fanout import (
+    ALL_BUCKETS,
     FanOutLeaseLimits,
     FanOutResult,
     FilteredOutEvent,
     OutboxPollResult,
     OutboxRow,
+    Share,
 )
 from fencepost.worker import hooks
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
@@ -45,6 +48,9 @@ LOADED_BATCH_SIZE = 80
 MAX_LOADED_POLL_SECONDS = 0.06
 """From this rate on, a poll waits for a batch whose rows cost more than starting its statements."""
 
+SHARED_POLL_SECONDS: Final = 0.04
+"""The longest wait of a worker with a share of the buckets, which no other worker reads."""
+
 POLL_ABOVE_EVENTS_PER_SECOND = 250
 """Above this event rate, the fan-out polls the outbox instead of waiting for notifications."""
 
@@ -52,7 +58,7 @@ MAX_BURST_EVENTS_BEFORE_POLLING = 30
 """How many events may arrive beyond ``POLL_ABOVE_EVENTS_PER_SECOND`` before the fan-out polls."""
 
 CONTENDED_NOTIFY_PAUSE_SECONDS = 2.0
-"""How long a worker ignores notifications after another worker took the fan-out lock first."""
+"""How long a worker ignores notifications after another worker took its batch first."""
 
 REST_SECONDS_PER_REQUEST = 0.00025
 """About a request's CPU time. A busy worker's fan-out rests for this long for each that has ended.
@@ -95,6 +101,13 @@ def _is_mostly_one_tenants(rows: Sequence[OutboxRow]) -> bool:
     return max(counts.values(), default=0) > 0.75 * len(rows)
 
 
+def _load_rows_within_limits(
+    conn: Connection[Any], rows: Sequence[OutboxRow]
+) -> Sequence[OutboxRow]:
+    fitting = fanout.rows_within_delivery_limit(conn, rows, max_deliveries=MAX_DELIVERIES_PER_BATCH)
+    return fanout.load_large_payloads(conn, fitting)
+
+
 def _next_busy_poll_seconds(last_wait: float, events: int, seconds: float) -> float:
     """Return the next wait, given that the last wait and batch together took ``seconds``."""
     if events < LOADED_EVENTS_PER_SECOND * seconds:
@@ -107,8 +120,9 @@ class FanOutStep:
     """Encrypts plaintext payloads and creates a delivery for each matching subscription.
 
     It reads a batch, encrypts it without holding a lock, and writes it in one statement. If a row
-    is locked or the write fails, the batch is repeated in a transaction, split into parts.
-    Under a backlog, it encrypts the next batch while the database writes this one.
+    is locked or the write fails, the batch is repeated in parts. No lock outlasts a statement, so a
+    frozen worker holds none. Under a backlog, it encrypts the next batch while the database writes
+    this one.
 
     Args:
         direct: runs the write so that it also leases deliveries for the free slots, and sends them.
@@ -116,6 +130,7 @@ class FanOutStep:
         on_unchecked: called after events were queued for their schema checks.
         turn: returns how many events a batch takes from the backlog of one tenant.
         busy_count: returns how many requests have ended since its last call, if the worker is busy.
+        choose_share: returns the buckets to read, given whether the fan-out is behind.
     """
 
     def __init__(
@@ -133,6 +148,7 @@ class FanOutStep:
         on_unchecked: Callable[[], None] = lambda: None,
         turn: Callable[[], int] = lambda: MAX_EVENTS_PER_BATCH,
         busy_count: Callable[[], int] = lambda: 0,
+        choose_share: Callable[[Connection[Any], bool], Share] = lambda *_: ALL_BUCKETS,
     ) -> None:
         self._db = db
         self._keyring = keyring
@@ -144,6 +160,8 @@ class FanOutStep:
         self._on_unchecked = on_unchecked
         self._turn = turn
         self._busy_count = busy_count
+        self._choose_share = choose_share
+        self._share = ALL_BUCKETS
         self._batches_alone = 0  # of a burst, since the last event of another tenant
         self._last_poll: OutboxPollResult | None = None
         self._sealer = BatchSealer(keyring)
@@ -171,54 +189,43 @@ class FanOutStep:
             # A backlog needs a poll only to see that producers have stopped notifying.
             if backlog is not None and self._last_poll and not self._last_poll.is_marked:
                 poll = self._last_poll
-            if poll is None:
+            is_idle = False
+            if poll is None or self._share != ALL_BUCKETS:
                 poll = self._last_poll = fanout.poll_outbox(conn)
-                if not poll.is_waiting:
-                    return self._idle_wait.wait_seconds_when_idle(conn, poll)
-            if not self._keyring.can_seal:
-                return MISSING_KEY_POLL_SECONDS
-            try:
-                if (wait := self._fan_out_in_one_write(conn, poll, backlog or ())) is not None:
-                    return wait
-            except psycopg.Error as error:
-                # The fan-out may have leased deliveries before the error. Wake the thread that
-                # claims, which goes on to send them.
-                self._on_new()
-                is_server_error = refused_rows.is_server_or_network_error(conn, error)
-                if is_server_error or isinstance(error, ERRORS_NEEDING_RECONNECT):
-                    raise
-                log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
-            return self._fan_out_isolating_bad_rows(conn)
+                is_idle = not poll.is_waiting
+            is_behind = backlog is not None or poll.span >= MAX_EVENTS_PER_BATCH // 2
+            share = self._choose_share(conn, is_behind and self._keyring.can_seal)
+            if share != self._share:
+                self._share = share
+                backlog = None
+            if is_idle:
+                wait = self._idle_wait.wait_seconds_when_idle(conn, poll)
+            elif self._keyring.can_seal:
+                wait = self._fan_out_batch(conn, poll, backlog or ())
+            else:
+                wait = MISSING_KEY_POLL_SECONDS
+            return wait if share == ALL_BUCKETS else min(wait, SHARED_POLL_SECONDS)
 
-    def _fan_out_in_one_write(
+    def _fan_out_batch(
         self, conn: Connection[Any], poll: OutboxPollResult, oldest: Sequence[OutboxRow] = ()
-    ) -> float | None:
-        """Fan out a batch in one write, and return the wait. Return None if it must be split."""
-        rows, ahead, empties_outbox = self._read_outbox_batch(conn, oldest, lock=False)
-        if any(row.was_refused for row in rows):
-            return None
+    ) -> float:
+        """Fan out a batch, in one write if possible, and return the wait."""
+        rows, ahead, empties_outbox = self._read_outbox_batch(conn, poll, oldest)
         if not rows:
             return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
-        write = self._prepare_batch_writer(conn, rows)
-        with self._sealer.sealing_ahead(conn, ahead):
-            if self._has_many_deliveries:
-                result = write(fanout.FAN_OUT_WITHOUT_LEASING)
-            else:
-                result = self._write_and_lease(conn, write)
-            if result.deliveries > len(result.claimed):
-                self._on_new()
-        match result.outcome:
-            case "taken":
-                return self._idle_wait.defer_to_lock_holder()
-            case "locked":
-                return None
-            case "too_many":
-                self._has_many_deliveries = True
-                return self._fan_out_in_one_write(conn, poll)
-            case "done":
-                self._has_many_deliveries &= (
-                    result.deliveries > fanout.MAX_BATCH_DELIVERIES_PER_TENANT or not empties_outbox
-                )
+        result = None
+        if not any(row.was_refused for row in rows):
+            result = self._try_one_write(conn, rows, ahead)
+        if result is None or result.outcome == "locked":
+            return self._fan_out_in_parts(conn, rows, empties_outbox=empties_outbox)
+        if result.outcome == "taken":
+            return self._idle_wait.defer_to_lock_holder()
+        if result.outcome == "too_many":
+            self._has_many_deliveries = True
+            return self._fan_out_batch(conn, poll)
+        self._has_many_deliveries &= (
+            result.deliveries > fanout.MAX_BATCH_DELIVERIES_PER_TENANT or not empties_outbox
+        )
         self._backlog = None if empties_outbox else ahead
         poll = self._last_poll = replace(poll, last_silent=result.last_silent)
         wait = self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
@@ -226,32 +233,67 @@ class FanOutStep:
             wait = REST_SECONDS_PER_REQUEST * min(len(rows), self._busy_count())
         return wait
 
-    def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:
-        """Fan out a batch in a transaction, skipping locked events and those that fail."""
+    def _try_one_write(
+        self, conn: Connection[Any], rows: Sequence[OutboxRow], ahead: Sequence[OutboxRow]
+    ) -> FanOutResult | None:
+        """Write a batch and start what it leases. Return None if the database refuses it."""
+        try:
+            write = self._prepare_batch_writer(conn, rows)
+            with self._sealer.sealing_ahead(conn, ahead):
+                if self._has_many_deliveries:
+                    result = write(fanout.FAN_OUT_WITHOUT_LEASING)
+                else:
+                    result = self._write_and_lease(conn, write)
+                if result.deliveries > len(result.claimed):
+                    self._on_new()
+        except psycopg.Error as error:
+            # The fan-out may have leased deliveries before the error. Wake the thread that claims,
+            # which goes on to send them.
+            self._on_new()
+            is_server_error = refused_rows.is_server_or_network_error(conn, error)
+            if is_server_error or isinstance(error, ERRORS_NEEDING_RECONNECT):
+                raise
+            log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
+            return None
+        return result
 
-        def write_sub_batch(part: Sequence[OutboxRow]) -> list[FanOutResult]:
-            # Forget the cached key for hashing references: it may be why the batch failed, or its
-            # creation may have been rolled back with a failed part of the batch.
-            self._sealer.forget()
-            retried = [row.event_id for row in part if row.was_refused]
-            refused_rows.clear_refusals_of_rows(conn, "fan-out", retried)
-            writer = self._prepare_batch_writer(conn, part)
-            return [writer(fanout.FAN_OUT_WITHOUT_LEASING)]
-
+    def _fan_out_in_parts(
+        self, conn: Connection[Any], tried: Sequence[OutboxRow], *, empties_outbox: bool
+    ) -> float:
+        """Fan out a batch again, skipping locked events and those that fail."""
         # Poll again, in case a producer has skipped its NOTIFY since the last poll.
         poll = self._last_poll = fanout.poll_outbox(conn)
-        with conn.transaction():
-            if not fanout.try_lock_fan_out(conn):
-                return self._idle_wait.defer_to_lock_holder()
-            rows, _, empties_outbox = self._read_outbox_batch(conn, lock=True)
-            refused_rows.set_short_lock_timeout(conn)
-            parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_sub_batch)
-            refused_rows.record_database_refusals(
-                conn, "fan-out", {row.event_id: error for row, error in errors}
-            )
-        if any(part.deliveries for part in parts):
+        unlocked = fanout.replace_locked_rows(conn, tried, share=self._share)
+        if unlocked is None:
+            return self._idle_wait.defer_to_lock_holder()
+        rows = _load_rows_within_limits(conn, unlocked)
+        results: list[FanOutResult] = []
+        _, errors = refused_rows.write_batch_bisecting(
+            conn, rows, partial(self._write_part, conn, results), has_lock_timeout=True
+        )
+        refused_rows.record_database_refusals(
+            conn, "fan-out", {row.event_id: error for row, error in errors}
+        )
+        if any(result.deliveries for result in results):
             self._on_new()
-        return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
+        is_last = len(rows) == len(unlocked) and (empties_outbox or len(unlocked) < len(tried))
+        wait = self._seconds_until_next_batch(conn, poll, rows, empties_outbox=is_last)
+        is_whole = all(result.outcome == "done" for result in results)
+        return wait if is_whole else self._idle_wait.defer_to_lock_holder()
+
+    def _write_part(
+        self, conn: Connection[Any], results: list[FanOutResult], part: Sequence[OutboxRow]
+    ) -> tuple[()]:
+        """Write a part and add to ``results``, unless it would overtake one that was left out."""
+        if any(result.outcome != "done" for result in results):
+            return ()
+        # Forget the cached key for hashing references: it may be why the batch failed.
+        self._sealer.forget()
+        results.append(self._prepare_batch_writer(conn, part)(fanout.FAN_OUT_WITHOUT_LEASING))
+        if results[-1].outcome == "done":
+            retried = [row.event_id for row in part if row.was_refused]
+            refused_rows.clear_refusals_of_rows(conn, "fan-out", retried)
+        return ()
 
     def _seconds_until_next_batch(
         self,
@@ -268,39 +310,39 @@ class FanOutStep:
         return wait if empties_outbox else 0
 
     def _read_outbox_batch(
-        self, conn: Connection[Any], oldest: Sequence[OutboxRow] = (), *, lock: bool
+        self, conn: Connection[Any], poll: OutboxPollResult, oldest: Sequence[OutboxRow]
     ) -> tuple[Sequence[OutboxRow], Sequence[OutboxRow], bool]:
-        """Return a batch, the oldest rows after it, and whether it empties the outbox.
+        """Return a batch, the oldest rows after it, and whether it empties this worker's share.
 
         Tenants' turns are never read ahead, so a quiet tenant's event joins the very next write.
         """
         size = MAX_EVENTS_PER_BATCH
         if is_burst := _is_mostly_one_tenants(oldest):
             size = min(size, self._turn())
-        max_bytes = fanout.MAX_PREFETCHED_PAYLOAD_BYTES
-        must_count = lock or self._has_many_deliveries
-        candidates = oldest or fanout.read_outbox(conn, size, max_bytes=max_bytes, lock=lock)
+        share = self._share
+        must_count = self._has_many_deliveries
+        candidates = oldest or fanout.read_outbox(
+            conn, size, share=share, max_bytes=fanout.MAX_PREFETCHED_PAYLOAD_BYTES
+        )
         is_backlog = bool(oldest) or len(candidates) == size
+        # If other workers' backlogs fill the window, only their turns reach this share's tenants.
+        is_hidden = not is_backlog and share != ALL_BUCKETS and poll.span > share.window(size)
         later: Sequence[OutboxRow] = ()
-        if is_backlog:
+        if is_backlog or is_hidden:
             candidates, later, self._last_tenant = fanout.add_rows_of_next_tenants(
                 conn,
                 candidates,
                 after=self._last_tenant,
-                ahead=0 if must_count else size,
-                max_bytes=max_bytes,
-                lock=lock,
+                batch=size if is_hidden else len(candidates),
+                ahead=0 if must_count or is_hidden else size,
+                share=share,
             )
+            is_backlog |= bool(self._last_tenant) or len(candidates) >= LOADED_BATCH_SIZE
         if is_burst and not must_count and (quiet := self._find_quiet_rows(candidates, oldest)):
             return fanout.load_large_payloads(conn, quiet), oldest, False
         rows = candidates
         if must_count or any(row.must_load_payload for row in candidates):
-            rows = fanout.load_large_payloads(
-                conn,
-                fanout.rows_within_delivery_limit(
-                    conn, candidates, max_deliveries=MAX_DELIVERIES_PER_BATCH
-                ),
-            )
+            rows = _load_rows_within_limits(conn, candidates)
         if len(later) < size:
             return rows, (), not is_backlog and len(rows) == len(candidates)
         taken = {row.id for row in rows}
@@ -408,9 +450,9 @@ class OutboxPollScheduler:
     worker that wakes sees that sequence change, and repeats both steps.
 
     The mark stays while events are few. Above ``POLL_ABOVE_EVENTS_PER_SECOND`` the worker that fans
-    out clears it and polls, and repeats both steps before it sleeps again. A worker that loses the
-    fan-out lock stops listening for a while, so that an event wakes only one worker. If that worker
-    dies, or notifications silently fail, other workers find the event in
+    out clears it and polls, and repeats both steps before it sleeps again. A worker that loses a
+    batch to another stops listening for a while, so that an event wakes only one worker. If that
+    worker dies, or notifications silently fail, other workers find the event in
     ``POLL_WHILE_LISTENING_SECONDS``.
     """
 

@@ -5,7 +5,6 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import cache
 from itertools import accumulate, takewhile
 from operator import itemgetter
 from typing import Any, Final, Literal, LiteralString, NamedTuple, cast
@@ -16,7 +15,6 @@ from psycopg.rows import TupleRow, args_row, scalar_row, tuple_row
 
 from fencepost.events import is_test_event
 from fencepost.models import Lease
-from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
 from fencepost.store.history.events import RefsIndexUpdate, StoredRefs
 from fencepost.store.queries import (
     encode_bigint_array,
@@ -29,7 +27,10 @@ from fencepost.store.queries import (
 from fencepost.store.rows import fetch_one, fetch_value
 from fencepost.store.sending.leases import ClaimedDelivery, FreeWorkerCapacity, SealedPayload
 
-_SQL = load_named_statements("sending/fanout.sql", short_lock_timeout=SHORT_LOCK_TIMEOUT_SQL)
+BUCKETS: Final = 64
+"""Tenants are hashed into this many buckets, and one worker at a time writes a bucket's events."""
+
+_SQL = load_named_statements("sending/fanout.sql", last_bucket=BUCKETS - 1)
 
 MAX_BATCH_DELIVERIES_PER_TENANT: Final = 1000
 """The most deliveries of one tenant in a fan-out batch. New events wait for a batch to end."""
@@ -41,6 +42,20 @@ MAX_BATCH_LARGE_PAYLOAD_BYTES = 2 * 1024 * 1024
 """The most bytes of larger payloads, which are read separately, in one fan-out batch."""
 
 _FIRST_FENCING_TOKEN: Final = 1
+
+
+class Share(NamedTuple):
+    """The buckets that a worker reads: those that leave ``place`` when divided by ``workers``."""
+
+    place: int
+    workers: int
+
+    def window(self, rows: int) -> int:
+        """Return how many of the oldest outbox rows are searched for ``rows`` of this share."""
+        return 2 * self.workers * rows
+
+
+ALL_BUCKETS: Final = Share(0, 1)
 
 
 @dataclass(slots=True)
@@ -57,6 +72,7 @@ class OutboxRow:
     content_type: str
     size: int  # the payload's size in bytes
     tenant: str | None
+    bucket: int
     created_at: datetime
     traceparent: str | None
     tracestate: str | None
@@ -193,29 +209,50 @@ def has_ordered_global_subscription(conn: Connection[Any]) -> bool:
     return conn.execute(_SQL.has_ordered_global_subscription).fetchone() == (True,)
 
 
-def try_lock_fan_out(conn: Connection[Any]) -> bool:
-    """Take the fan-out lock for this transaction. Return False if another worker holds it."""
-    row = conn.execute(_SQL.try_lock_fan_out).fetchone()
-    return row is not None and bool(row[0])
+def join_sharing(conn: Connection[Any], worker_id: str, *, duration: timedelta) -> Share:
+    """Count a worker among those that share the buckets for a while, and return its share."""
+    params = {"worker_id": worker_id, "duration": duration}
+    return fetch_one(conn, Share, _SQL.join_sharing, params) or ALL_BUCKETS
+
+
+def leave_sharing(conn: Connection[Any], worker_id: str) -> None:
+    """Give a worker's share back to the others."""
+    conn.execute(_SQL.leave_sharing, {"worker_id": worker_id})
 
 
 def read_outbox(
-    conn: Connection[Any], max_rows: int, *, max_bytes: int | None = None, lock: bool = False
+    conn: Connection[Any],
+    max_rows: int,
+    *,
+    share: Share = ALL_BUCKETS,
+    max_bytes: int | None = None,
 ) -> list[OutboxRow]:
-    """Return the oldest outbox rows, except those set aside after an error.
+    """Return the oldest outbox rows of a share's window, except those set aside after an error.
 
-    A payload above ``max_bytes`` is left for ``load_large_payloads``. With ``lock``, rows that
-    another session has locked are skipped. That preserves the order only under the fan-out lock.
+    A payload above ``max_bytes`` is left for ``load_large_payloads``.
     """
-    params = {"batch": max_rows, "max_bytes": max_bytes}
-    return fetch_all_with_raw_cursor(
-        conn, _outbox_rows_sql(_SQL.read_outbox, lock=lock), params, args_row(OutboxRow)
-    )
+    params = {
+        "batch": max_rows,
+        "window": share.window(max_rows),
+        "max_bytes": max_bytes,
+        **share._asdict(),
+    }
+    return fetch_all_with_raw_cursor(conn, _SQL.read_outbox, params, args_row(OutboxRow))
 
 
-@cache
-def _outbox_rows_sql(query: LiteralString, *, lock: bool) -> LiteralString:
-    return query.replace("{lock}", "FOR UPDATE OF o SKIP LOCKED" if lock else "")
+def replace_locked_rows(
+    conn: Connection[Any], rows: Sequence[OutboxRow], *, share: Share
+) -> list[OutboxRow] | None:
+    """Return a batch in which later rows replace those that another session has locked.
+
+    Return None while another worker writes a bucket of the share, since its rows are locked too.
+    """
+    params = {"known": encode_bigint_array(row.id for row in rows), **share._asdict()}
+    ((ids,),) = fetch_all_with_raw_cursor(conn, _SQL.find_unlocked_rows, params, tuple_row)
+    if ids is None:
+        return None
+    params = {"ids": encode_bigint_array(ids), "max_bytes": MAX_PREFETCHED_PAYLOAD_BYTES}
+    return fetch_all_with_raw_cursor(conn, _SQL.read_outbox_rows, params, args_row(OutboxRow))
 
 
 def add_rows_of_next_tenants(
@@ -223,26 +260,28 @@ def add_rows_of_next_tenants(
     oldest: Sequence[OutboxRow],
     *,
     after: str,
-    ahead: int = 0,
-    max_bytes: int | None = None,
-    lock: bool = False,
+    batch: int,
+    ahead: int,
+    share: Share,
 ) -> tuple[list[OutboxRow], list[OutboxRow], str]:
     """Add the oldest outbox rows of the next tenants, so one tenant's burst cannot delay them.
 
-    Each tenant is brought up to an equal share of as many rows as ``oldest`` has. Return all those
-    rows in publishing order; the ``ahead`` oldest of the others, in any order; and the tenant to
-    pass as ``after`` in the next call. Pass "" in the first call.
+    Each tenant is brought up to an equal part of ``batch`` rows. Return all those rows in
+    publishing order; the ``ahead`` oldest of the others, in any order; and the tenant to pass as
+    ``after`` in the next call. Pass "" in the first call.
     """
     params = {
         "after": after,
         "max_tenants": MAX_TENANTS_PER_BATCH,
         "known": encode_bigint_array(row.id for row in oldest),
         "known_tenants": len({row.tenant for row in oldest}),
+        "batch": batch,
         "ahead": ahead,
-        "max_bytes": max_bytes,
+        "window": share.window(ahead),
+        "max_bytes": MAX_PREFETCHED_PAYLOAD_BYTES,
+        **share._asdict(),
     }
-    query = _outbox_rows_sql(_SQL.add_rows_of_next_tenants, lock=lock)
-    results = fetch_all_with_raw_cursor(conn, query, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _SQL.add_rows_of_next_tenants, params, tuple_row)
     rows = list(oldest)
     later = []
     for _, is_turn, id_, *columns in results:
@@ -328,7 +367,7 @@ FAN_OUT_WITHOUT_LEASING: Final = FanOutLeaseLimits(
 class FanOutResult:
     """The result of ``fan_out``.
 
-    Nothing was written if another worker has ``taken`` one of the events or the fan-out lock,
+    Nothing was written if another worker has ``taken`` one of the events or of their buckets,
     another transaction has ``locked`` an outbox row, or the deliveries would be ``too_many``.
     """
 
@@ -360,6 +399,7 @@ def fan_out(
         leasing = replace(leasing, room=FAN_OUT_WITHOUT_LEASING.room)
     params = {
         "worker_id": worker_id,
+        "buckets": encode_bigint_array(sorted({row.bucket for row, _ in rows})),
         "event_ids": encode_uuid_array(row.event_id for row, _ in rows),
         "positions": encode_bigint_array(row.id for row, _ in rows),
         "key_ids": encode_text_array((sealed or row).key_id for row, sealed in rows),
@@ -372,20 +412,21 @@ def fan_out(
         "conditions": encode_text_array(one.condition for one in filtered),
         **leasing.sql_params(len(rows)),
     }
-    results = fetch_all_with_raw_cursor(conn, _SQL.fan_out, params, tuple_row)
-    return _parse_fan_out_result(rows, results, worker_id)
+    (result,) = fetch_all_with_raw_cursor(conn, _SQL.fan_out, params, tuple_row)
+    return _parse_fan_out_result(rows, result, worker_id)
 
 
 def _parse_fan_out_result(
     rows: Sequence[tuple[OutboxRow, NewlySealedPayload | None]],
-    results: Sequence[TupleRow],
+    result: TupleRow,
     worker_id: str,
 ) -> FanOutResult:
-    """Parse the result of ``fan_out``: each row has the totals, followed by at most one lease."""
-    fan_out_result = FanOutResult(*results[0][:4])
-    leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
-    for id_, place, subscription, attempts, tenant, version in leases:
+    """Parse the result of ``fan_out``: the totals, and an array for each column of the leases."""
+    fan_out_result = FanOutResult(*result[:4])
+    leases = sorted(zip(*result[4:-1], strict=True), key=itemgetter(0)) if result[4] else ()
+    for place, id_, subscription, attempts, has_tenant, version in leases:
         row, sealed = rows[place - 1]
+        tenant = row.tenant if has_tenant else None
         lease = Lease(id_, worker_id, _FIRST_FENCING_TOKEN)
         fan_out_result.claimed.append(
             ClaimedDelivery(
@@ -423,11 +464,16 @@ def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> Sea
 class OutboxPollResult:
     """One poll of the outbox, from a single snapshot."""
 
-    is_waiting: bool  # there are events to fan out
+    span: int  # how many ids lie from the oldest event to fan out to the newest, or 0 if none waits
     is_marked: bool  # an idle worker has asked producers to NOTIFY it
     oldest_running: int  # all transactions with a lower id ended before this poll
     # The id of the last producer's transaction that skipped NOTIFY because another was notifying.
     last_silent: int | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether there are events to fan out."""
+        return self.span > 0
 
 
 def poll_outbox(conn: Connection[Any]) -> OutboxPollResult:

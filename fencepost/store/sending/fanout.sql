@@ -21,7 +21,8 @@ SELECT setval('webhook_asleep_until', 0);
 -- name: poll_outbox
 -- An idle worker's poll. The outbox and the running transactions are read from the same snapshot.
 -- The order keeps the plan on the primary key.
-SELECT (SELECT true FROM webhook_tenant_outbox o WHERE {can_fan_out_event} ORDER BY o.id LIMIT 1) IS TRUE AS is_waiting,
+SELECT coalesce((SELECT (SELECT n.id FROM webhook_tenant_outbox n ORDER BY n.id DESC LIMIT 1) - o.id + 1
+                   FROM webhook_tenant_outbox o WHERE {can_fan_out_event} ORDER BY o.id LIMIT 1), 0) AS span,
        (SELECT s.last_value > date_part('epoch', fencepost_now()) FROM webhook_asleep_until s) AS is_marked,
        pg_sequence_last_value('webhook_silent_commits') AS last_silent,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
@@ -39,21 +40,40 @@ SELECT r.place, count(*) FROM webhook_recipients(%(ids)s) r GROUP BY r.place;
 -- name: list_filters_by_event
 SELECT r.place, r.subscription_id, r.tenant, r.filter FROM webhook_recipients(%(ids)s) r WHERE r.filter IS NOT NULL;
 
--- name: try_lock_fan_out
-SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, {short_lock_timeout};
+-- name: join_sharing
+-- Returns nothing for a worker that has no row. A share that ends too late was taken while the clock was fast.
+UPDATE webhook_workers w SET shares_until = fencepost_now() + %(duration)s
+ WHERE w.worker_id = %(worker_id)s AND set_config('synchronous_commit', 'off', true) = 'off'
+RETURNING (SELECT count(*) FROM {sharing_workers} AND o.worker_id < w.worker_id) AS place,
+          (SELECT count(*) FROM {sharing_workers} AND o.worker_id <> w.worker_id) + 1 AS workers;
+
+-- name: sharing_workers
+webhook_workers o WHERE o.shares_until > fencepost_now() AND o.shares_until < w.shares_until + interval '0.25 seconds'
+
+-- name: leave_sharing
+UPDATE webhook_workers SET shares_until = NULL WHERE worker_id = %(worker_id)s;
+
+-- name: bucket_of(tenant)
+(hashtext(coalesce({tenant}, '')) & {last_bucket})
+
+-- name: is_in_share
+-- Whether the bucket b.number is this worker's.
+-- An ordered subscription for all tenants needs one order across them, so the first worker then has every bucket.
+-- That is asked in the snapshot that reads the rows, so no later event is ever read without the earlier ones.
+(%(workers)s = 1 OR %(place)s = CASE WHEN ({has_ordered_global_subscription}) THEN 0 ELSE mod(b.number, %(workers)s) END)
 
 -- name: can_fan_out_event
 -- Whether an event is not set aside after an error.
 o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
 
 -- name: ready_outbox_rows
--- The outbox rows that are ready for fan-out. Statements that embed this add their own ORDER BY, LIMIT and lock.
-SELECT o.id, o.event_id, o.payload FROM webhook_tenant_outbox o WHERE {can_fan_out_event}
+-- The outbox rows that are ready for fan-out. Statements that embed this add their own ORDER BY and LIMIT.
+SELECT o.id, o.event_id, o.payload, {bucket_of(o.tenant)} AS number FROM webhook_tenant_outbox o WHERE {can_fan_out_event}
 
 -- name: event_details_query
 -- Adds to each chosen row what the fan-out needs to know of its event.
 -- A large payload is returned empty, and read later if the batch needs it.
-SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant,
+SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant, {bucket_of(e.tenant)},
        e.created_at, e.traceparent, e.tracestate,
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE o.payload END,
        p.key_id, CASE WHEN p.key_id IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE p.sealed END,
@@ -82,7 +102,35 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
     ON true
 
 -- name: read_outbox
-WITH chosen AS ({ready_outbox_rows} ORDER BY o.id LIMIT %(batch)s {lock})
+-- The window keeps a worker from searching through the whole backlog of another.
+WITH chosen AS (
+    SELECT * FROM ({ready_outbox_rows} ORDER BY o.id LIMIT %(window)s) b WHERE {is_in_share} ORDER BY b.id LIMIT %(batch)s
+)
+{event_details_query}
+ ORDER BY o.id
+
+-- name: find_unlocked_rows
+-- With the buckets locked, no row is skipped because another worker is writing it.
+-- It returns only ids, because its locks last until the whole result has been sent.
+WITH
+unlocked AS MATERIALIZED (
+    SELECT o.id FROM unnest((SELECT %(known)s::bigint[])) AS i(id)
+     CROSS JOIN LATERAL ({ready_outbox_rows} AND o.id = i.id FOR UPDATE OF o SKIP LOCKED) o
+),
+later AS MATERIALIZED (
+    SELECT o.id FROM webhook_tenant_outbox o CROSS JOIN LATERAL (SELECT {bucket_of(o.tenant)}) AS b(number)
+     WHERE {can_fan_out_event} AND {is_in_share} AND o.id NOT IN (SELECT unnest(%(known)s::bigint[]))
+     ORDER BY o.id
+     LIMIT cardinality(%(known)s::bigint[]) - (SELECT count(*) FROM unlocked)
+       FOR UPDATE OF o SKIP LOCKED
+)
+SELECT CASE WHEN webhook_lock_buckets(ARRAY(SELECT b.number FROM generate_series(0, {last_bucket}) AS b(number) WHERE {is_in_share}))
+            THEN ARRAY(SELECT id FROM unlocked UNION ALL SELECT id FROM later) END
+
+-- name: read_outbox_rows
+WITH chosen AS (
+    SELECT o.* FROM unnest((SELECT %(ids)s::bigint[])) AS i(id) CROSS JOIN LATERAL ({ready_outbox_rows} AND o.id = i.id OFFSET 0) o
+)
 {event_details_query}
  ORDER BY o.id
 
@@ -99,21 +147,20 @@ SELECT coalesce(bool_or(s.ordered AND s.removed_at IS NULL), false) FROM webhook
 -- Returns at least one row.
 -- The first column is the tenant after which the next batch continues.
 WITH RECURSIVE
--- One index lookup for each tenant, however many events it has.
+-- One index lookup for each tenant, however many events it has. n counts those of this worker's share.
 found AS (
-    SELECT %(after)s::text COLLATE "C" AS tenant, 0 AS n WHERE NOT ({has_ordered_global_subscription})
+    SELECT %(after)s::text COLLATE "C" AS tenant, false AS is_ours, 0 AS n WHERE NOT ({has_ordered_global_subscription})
     UNION ALL
-    SELECT o.tenant, f.n + 1
+    SELECT b.tenant, {is_in_share}, f.n + {is_in_share}::int
       FROM found f
-     CROSS JOIN LATERAL (SELECT o.tenant FROM webhook_tenant_outbox o
-                          WHERE o.tenant > f.tenant ORDER BY o.tenant LIMIT 1) o
+     CROSS JOIN LATERAL (SELECT o.tenant, {bucket_of(o.tenant)} AS number FROM webhook_tenant_outbox o
+                          WHERE o.tenant > f.tenant ORDER BY o.tenant LIMIT 1) b
      WHERE f.n < %(max_tenants)s
 ),
-share AS MATERIALIZED (
-    SELECT CASE count(*) WHEN 0 THEN 0
-                ELSE greatest(1, cardinality(%(known)s::bigint[]) / greatest(count(*), %(known_tenants)s)) END AS size,
-           CASE count(*) WHEN %(max_tenants)s THEN max(f.tenant) ELSE '' END AS next_after
-      FROM found f WHERE f.n > 0
+turn AS MATERIALIZED (
+    SELECT CASE WHEN count(*) > 1 THEN greatest(1, %(batch)s / greatest(1, max(f.n), %(known_tenants)s)) ELSE 0 END AS size,
+           CASE max(f.n) WHEN %(max_tenants)s THEN max(f.tenant) ELSE '' END AS next_after
+      FROM found f
 ),
 -- The oldest events of each tenant, and the oldest events without a tenant. BETWEEN instead of = keeps the planner from
 -- using the primary key.
@@ -123,10 +170,13 @@ turns AS MATERIALIZED (
           FROM found t
          CROSS JOIN LATERAL (
                {ready_outbox_rows} AND o.tenant BETWEEN t.tenant AND t.tenant
-                ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
-         WHERE t.n > 0
+                ORDER BY o.tenant, o.id LIMIT (SELECT size FROM turn)) o
+         WHERE t.is_ours
         UNION ALL
-        SELECT * FROM ({ready_outbox_rows} AND o.tenant IS NULL ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
+        SELECT o.*
+          FROM (SELECT {bucket_of(NULL)}) AS b(number)
+         CROSS JOIN ({ready_outbox_rows} AND o.tenant IS NULL ORDER BY o.tenant, o.id LIMIT (SELECT size FROM turn)) o
+         WHERE {is_in_share}
         OFFSET 0) o
      WHERE o.id NOT IN (SELECT unnest(%(known)s::bigint[]))
 ),
@@ -135,10 +185,11 @@ batch AS MATERIALIZED (SELECT unnest(%(known)s::bigint[] || ARRAY(SELECT id FROM
 chosen AS (
     SELECT * FROM turns
     UNION ALL
-    ({ready_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s)
+    (SELECT * FROM ({ready_outbox_rows} AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(window)s) b
+      WHERE {is_in_share} ORDER BY b.id LIMIT %(ahead)s)
 )
-SELECT s.next_after, d.id IN (SELECT id FROM batch) AS is_turn, d.*
-  FROM share s
+SELECT t.next_after, d.id IN (SELECT id FROM batch) AS is_turn, d.*
+  FROM turn t
   LEFT JOIN ({event_details_query} OFFSET 0) d ON true
 
 -- name: fan_out
@@ -146,10 +197,13 @@ SELECT s.next_after, d.id IN (SELECT id FROM batch) AS is_turn, d.*
 -- Recording their attempts makes it durable before any request is sent.
 -- A crash in between undoes the deliveries and their leases.
 -- They are created again under new ids, so no fencing token is issued twice.
-SELECT pg_sequence_last_value('webhook_silent_commits'), f.*,
-       CASE WHEN f.id IS NOT NULL THEN set_config('synchronous_commit', 'off', true) END
+-- The commit follows the result, which is kept small enough for a socket's buffer, so a frozen worker cannot delay it.
+SELECT pg_sequence_last_value('webhook_silent_commits'), min(f.outcome), min(f.deliveries), min(f.made_at),
+       CASE WHEN count(f.id) > 0 THEN array_agg(f.place) END, array_agg(f.id), array_agg(f.subscription_id),
+       array_agg(f.max_attempts), array_agg(f.tenant IS NOT NULL), array_agg(f.endpoint_version),
+       CASE WHEN count(f.id) > 0 THEN set_config('synchronous_commit', 'off', true) END
   FROM webhook_fan_out(
-           %(worker_id)s, %(event_ids)s, %(positions)s, %(key_ids)s, %(payloads)s, %(macs)s,
+           %(worker_id)s, %(buckets)s, %(event_ids)s, %(positions)s, %(key_ids)s, %(payloads)s, %(macs)s,
            %(hash_key)s, %(changed_refs)s, %(sealed_refs)s, %(missed_refs)s, %(hashed_ids)s, %(hashes)s,
            %(checked)s, %(filtered_events)s, %(filtered_subscriptions)s, %(conditions)s, %(max_deliveries)s,
            %(lease)s, CASE WHEN {is_environment_accepted} THEN %(slots)s::bigint ELSE 0 END,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, Literal, get_args
 from uuid import UUID
 
@@ -121,26 +122,33 @@ def write_batch_bisecting[RowT, ResultT](
     conn: Connection[Any],
     rows: Sequence[RowT],
     write: Callable[[Sequence[RowT]], Iterable[ResultT]],
+    *,
+    has_lock_timeout: bool = False,
 ) -> tuple[list[ResultT], list[tuple[RowT, psycopg.Error]]]:
     """Write rows in order with one statement, bisecting the batch if the database refuses it.
 
     Returns the combined results of ``write``, which must accept an empty batch, and the rows that
     are refused even on their own. In autocommit each part is committed; in a transaction a refused
-    part is rolled back to a savepoint.
+    part is rolled back to a savepoint. If ``write`` has a short lock timeout of its own, no
+    transaction is opened to set one.
 
     Raises:
         psycopg.Error: the server is unavailable, or the statement fails even without rows.
     """
     is_in_transaction = conn.info.transaction_status != TransactionStatus.IDLE
+
+    def write_as_it_is(part: Sequence[RowT]) -> list[ResultT]:
+        with conn.transaction() if is_in_transaction else nullcontext():
+            return list(write(part))
+
+    write_part = write_as_it_is if has_lock_timeout else partial(_write_sub_batch, conn, write)
     try:
-        savepoint = conn.transaction() if is_in_transaction else nullcontext()
-        with savepoint:
-            return list(write(rows)), []
+        return write_as_it_is(rows), []
     except psycopg.Error as error:
         if is_server_or_network_error(conn, error):
             raise
         first_error = error
-    _write_sub_batch(conn, (), write)
+    write_part(())
     if len(rows) == 1:
         return [], [(rows[0], first_error)]
     results: list[ResultT] = []
@@ -149,7 +157,7 @@ def write_batch_bisecting[RowT, ResultT](
     while parts:
         part = parts.pop()
         try:
-            results += _write_sub_batch(conn, part, write)
+            results += write_part(part)
         except psycopg.Error as error:
             if is_server_or_network_error(conn, error):
                 raise
@@ -216,8 +224,8 @@ def _split_in_half[RowT](rows: Sequence[RowT]) -> list[Sequence[RowT]]:
 
 def _write_sub_batch[RowT, ResultT](
     conn: Connection[Any],
-    part: Sequence[RowT],
     write: Callable[[Sequence[RowT]], Iterable[ResultT]],
+    part: Sequence[RowT],
 ) -> list[ResultT]:
     with conn.transaction():
         set_short_lock_timeout(conn)

@@ -3,17 +3,19 @@
 import json
 import signal
 import threading
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID
 
+import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.history.deliveries import replay_delivery
 from support.factories import publish, subscribe
 from support.invariants import check
-from support.programs import Program
+from support.programs import STOP, Program
 from support.receiver import Answer, Received, Receiver
 from support.waiting import eventually
 
@@ -137,6 +139,51 @@ def test_ordered_delivery_is_sent_only_after_its_predecessor_finishes(
         eventually(lambda: count_delivered(db, "o.x") == LAST)
         assert numbers(receiver) == SEEN
     assert db.execute(TOO_EARLY).fetchall() == []
+    check(db, receiver.requests)
+
+
+# Every 51st event has subscribers. The others make the backlog that the workers share.
+PUBLISH_BACKLOG = """
+    SELECT webhook_publish_json(CASE mod(n, 51) WHEN 0 THEN 'o.x' ELSE 'f.x' END,
+                                jsonb_build_object('n', n), tenant => (%s::text[])[1 + mod(n, 5)])
+      FROM generate_series(1, 3000) n"""
+
+
+@pytest.mark.parametrize("is_for_all", [False, True])
+def test_order_holds_while_four_workers_share_the_fan_out_and_are_killed_and_frozen(
+    db, start, endpoint_keyring, is_for_all
+):
+    def first_arrivals():
+        arrivals = defaultdict(dict)
+        for got in list(receiver.requests):
+            arrivals[got.target][number_of(got)] = None
+        return {target: list(numbers) for target, numbers in arrivals.items()}
+
+    tenants = [None, "acme", "globex", "initech", "umbrella"]
+    wanted = range(51, 3001, 51)
+    expected = {f"/{each}": [n for n in wanted if tenants[n % 5] == each] for each in tenants}
+    if is_for_all:
+        expected["/all"] = list(wanted)
+    with Receiver() as receiver:
+        for target, tenant in zip(expected, [*tenants, "*"], strict=False):
+            terms = {"tenant": tenant, "ordered": True, "event_type_patterns": ["o.%"]}
+            subscribe(db, endpoint_keyring, receiver.url + target, **terms)
+        db.execute(PUBLISH_BACKLOG, [tenants])
+        # The first in the order of names gets the only share under a subscription for all.
+        with db.transaction():
+            db.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))")
+            killed = start("a", lease_seconds=2, moment="fanned_out")
+            frozen = start("b", lease_seconds=2, moment="fanned_out", action=STOP)
+            start("c", lease_seconds=2)
+            start("d", lease_seconds=2)
+            sharing = "SELECT FROM webhook_workers WHERE shares_until > clock_timestamp()"
+            eventually(lambda: db.execute(sharing).rowcount == 4)
+        eventually(
+            lambda: sum(map(len, first_arrivals().values())) == len(wanted) * (1 + is_for_all)
+        )
+        assert first_arrivals() == expected
+        assert killed.wait() == -signal.SIGKILL
+        frozen.send(signal.SIGCONT)
     check(db, receiver.requests)
 
 

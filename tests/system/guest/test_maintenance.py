@@ -42,13 +42,14 @@ def test_delivery_continues_through_vacuum_full_and_reindex(guest, url):
 
 def test_fan_out_times_out_instead_of_deadlocking_with_a_reindex(db_url):
     with ThreadPoolExecutor() as pool, psycopg.connect(db_url) as conn:
-        fanout.try_lock_fan_out(conn)
-        conn.execute("SELECT FROM webhook_tenant_outbox WHERE id = 1")
+        conn.execute("SELECT webhook_publish('a.b', '{}')")
+        conn.commit()
+        rows = [(row, None) for row in fanout.read_outbox(conn, 1)]
         patient = "SET deadlock_timeout = '1min'; REINDEX TABLE webhook_tenant_outbox"
         reindex = pool.submit(run, as_login(db_url, "postgres"), patient)
         eventually(lambda: run(db_url, "SELECT pid FROM pg_locks WHERE NOT granted"))
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            conn.execute("DELETE FROM webhook_tenant_outbox")
+            fanout.fan_out(conn, rows, worker_id="w")
         reindex.result()
 
 

@@ -167,6 +167,10 @@ def test_invariants_hold_in_a_scripted_sequence_with_every_common_case() -> None
         (story.act, acts.add_under_fast_clock, 0),
         (story.act, acts.publish_mismatch, 0),
         (story.go_on, 1, 1),
+        (story.act, acts.burst, 0),
+        (story.stall, 0, "fanout", 1, acts.burst),
+        (story.act, acts.burst, 2),
+        (story.fail, 1, "fanout", "crash"),
     ]
     try:
         for step, *arguments in steps:

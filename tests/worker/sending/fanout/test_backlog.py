@@ -20,6 +20,7 @@ from fencepost.worker.sending.fanout import (
     OutboxPollScheduler,
 )
 from support.factories import make_subscription, refuse
+from support.fan_outs import lock_all_buckets
 from support.invariants import check
 from support.postgres import rows_read
 
@@ -128,7 +129,7 @@ def test_no_batch_overtakes_one_that_was_not_written(db, worker):
     events = send(db, 3 * BATCH)
     step = worker()
     with db.transaction():
-        assert fanout.try_lock_fan_out(db)
+        lock_all_buckets(db)
         step()
     drain(step)
     assert fanned_out(db) == events

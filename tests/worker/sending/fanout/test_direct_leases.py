@@ -25,7 +25,7 @@ from fencepost.worker.loop import ReconnectingDbConnection, StepLoopThread
 from fencepost.worker.sending.fanout import MAX_EVENTS_PER_BATCH
 from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
-from support.fan_outs import ROOM, fan_out_and_lease
+from support.fan_outs import ROOM, fan_out_and_lease, lock_all_buckets
 from support.invariants import check
 from support.transitions import LEASE
 from support.workers import SteppedWorker
@@ -207,7 +207,7 @@ def test_requests_leave_without_a_claim_after_one_durable_commit(
         subscribe(db, endpoint_keyring, URL)
     send(db)
     with db.transaction():
-        assert fanout.try_lock_fan_out(db)
+        lock_all_buckets(db)
         deliver(worker)
     assert len(sent) == 0
     deliver(worker)

@@ -30,6 +30,7 @@ from fencepost.worker.sending.fanout import (
 )
 from fencepost.worker.worker import Worker
 from support.factories import subscribe
+from support.fan_outs import lock_all_buckets
 from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -335,7 +336,7 @@ def test_worker_without_the_fan_out_lock_keeps_the_notify_request(
     publish(db)
     other = connect()
     with other.transaction():
-        other.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))")
+        lock_all_buckets(other)
         assert step() == POLL_WITHOUT_LISTEN_SECONDS
         assert fanout.poll_outbox(db).is_marked
 

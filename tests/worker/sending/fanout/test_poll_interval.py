@@ -10,7 +10,7 @@ from fencepost.worker.sending.fanout import OutboxPollScheduler
 def test_poll_interval_adapts_to_the_event_rate(rate, wait):
     now = 0.0
     scheduler = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: now)
-    poll = OutboxPollResult(is_waiting=True, is_marked=False, oldest_running=0)
+    poll = OutboxPollResult(span=1, is_marked=False, oldest_running=0)
     seconds = 0.02
     for _ in range(40):
         events = round(rate * (seconds + 0.03))  # a batch takes 30 ms
