@@ -1,10 +1,10 @@
 """Events that come by HTTP are compressed, and read back as they were published."""
 
-from contextlib import closing
 from uuid import UUID
 
 import pytest
 
+from fencepost.dashboard.db.models import db
 from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.producer import NewEvent
 from fencepost.store.access import identities
@@ -31,7 +31,9 @@ def test_payload_published_in_a_group_commit_is_compressed(app, owner, api_setti
     with owner.transaction():
         token, _ = identities.create_token(owner, "shared", role="operator", actor="test")
     call = HttpPublishRequest(token.id, NewEvent("a.b", invoice()))
-    with closing(GroupCommitter(app.extensions["fencepost"])) as committer:
-        id_ = eventually(lambda: committer.publish([call])[0])
+    with app.app_context():
+        committer = GroupCommitter(app.extensions["fencepost"], db.engine)
+    id_ = eventually(lambda: committer.publish([call])[0])
+    committer.give_back_connection()
     assert is_compressed(owner, id_)
     assert read_decrypted_payload(owner, api_settings.keyring(), id_) == invoice()
