@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, cast
 from uuid import uuid4
 
+import msgspec
 from flask import Flask, Response, current_app, g, has_request_context, request
 
 from fencepost.dashboard.access.cursors import TenantCursorCodec
@@ -76,6 +77,7 @@ class ProcessServices:
             schema=self.settings.schema,
             node=self.settings.node_name,
             max_payload_bytes=self.settings.max_payload_bytes,
+            decode_json=msgspec.json.decode,
         )
 
 

@@ -121,6 +121,8 @@ class Producer:
     """Whether events go to the table ``fencepost_outbox``, from which a worker relays them."""
     compress: bool = False
     """Whether to compress payloads for ``fencepost_outbox``. Otherwise the database decides."""
+    decode_json: events.JsonDecoder | None = field(default=None, repr=False, kw_only=True)
+    """Internal: a faster decoder than Python's, for a program that has one."""
     _by_database: dict[object, tuple[int, Producer]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -149,7 +151,10 @@ class Producer:
         if event.idempotency_key is not None:
             events.check_idempotency_key(event.idempotency_key)
         document = events.check_payload(
-            event.payload, event.content_type, max_bytes=self.max_payload_bytes
+            event.payload,
+            event.content_type,
+            max_bytes=self.max_payload_bytes,
+            decode=self.decode_json,
         )
         self.catalogue.check_for_tests(event)
         return document

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
-from flask import g, request
+from flask import request
 from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
@@ -26,7 +26,7 @@ from fencepost.dashboard.api.responses import (
     paginated_response,
 )
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import Actor, requires_role, resolve_acting_tenant
+from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.runtime import process_services
@@ -189,12 +189,11 @@ def correct_curl_content_type(content_type: str, body: bytes) -> str:
 
 
 def _routing_and_refs_from_request() -> EventRoutingAndRefs:
-    return routing_and_refs_from_query(request.query_string, request.args, g.actor)
+    tenant, refs, subscription = routing_and_refs_from_query(request.query_string, request.args)
+    return EventRoutingAndRefs(resolve_acting_tenant(tenant), refs, subscription)
 
 
-def routing_and_refs_from_query(
-    query: bytes, args: MultiDict[str, str], actor: Actor
-) -> EventRoutingAndRefs:
+def routing_and_refs_from_query(query: bytes, args: MultiDict[str, str]) -> EventRoutingAndRefs:
     """Read an event's tenant, references and subscription from a query string.
 
     ``args`` is the same query string, parsed.
@@ -211,7 +210,7 @@ def routing_and_refs_from_query(
     tenant, _, subscription = parse_routing_and_refs(
         args.get("tenant"), None, args.get("subscription")
     )
-    return EventRoutingAndRefs(resolve_acting_tenant(tenant, actor), refs, subscription)
+    return EventRoutingAndRefs(tenant, refs, subscription)
 
 
 def _validated_content_type() -> str:

@@ -18,7 +18,7 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -37,13 +37,14 @@ from werkzeug.http import http_date
 from fencepost import events, traces
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
+    EventRoutingAndRefs,
     check_event_type_in_path,
     correct_curl_content_type,
     publish_event,
     routing_and_refs_from_query,
 )
 from fencepost.dashboard.api.requests import check_query_parameters
-from fencepost.dashboard.auth import Actor
+from fencepost.dashboard.auth import Actor, resolve_acting_tenant
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
@@ -139,18 +140,12 @@ def parse_publish_request(
     app: Flask, head: RequestHead, body: bytes, actor: Actor
 ) -> HttpPublishRequest | None:
     """Build a publish call, checking the path and query as the view does. None if a check fails."""
-    tenant = actor.tenant
-    refs: Mapping[str, str] | None = None
     try:
         _require_publish_view_match(app, head.event_type)
-        if head.query:
-            args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
-            check_query_parameters(publish_event, args)
-            tenant, refs, subscription = routing_and_refs_from_query(
-                head.query.encode(), args, actor
-            )
-            if subscription is not None:
-                return None
+        tenant, refs, subscription = _parse_query(head.query)
+        if subscription is not None:
+            return None
+        tenant = resolve_acting_tenant(tenant, actor)
         content_type = correct_curl_content_type(
             head.headers.get("content-type", events.JSON_CONTENT_TYPE), body
         )
@@ -159,6 +154,13 @@ def parse_publish_request(
     except InvalidInputError, ForbiddenError, HTTPException, LookupError:
         return None
     return HttpPublishRequest(actor.id, event, traces.from_headers(head.headers.get))
+
+
+@lru_cache(maxsize=1024)
+def _parse_query(query: str) -> EventRoutingAndRefs:
+    args = MultiDict(parse_qsl(query, keep_blank_values=True))
+    check_query_parameters(publish_event, args)
+    return routing_and_refs_from_query(query.encode(), args)
 
 
 @lru_cache(maxsize=4096)

@@ -1,13 +1,16 @@
 """Validation and encoding of payloads, event types, content types and idempotency keys."""
 
 import json
+import re
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from time import perf_counter
 from uuid import UUID
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,7 +24,15 @@ LIMIT = 262_144
 
 
 def check(payload: bytes, content_type: str = "application/json") -> None:
-    events.check_payload(payload, content_type, max_bytes=LIMIT)
+    """Check as the library does. The API, with its faster decoder, must have the same verdict."""
+    check_with = partial(events.check_payload, payload, content_type, max_bytes=LIMIT)
+    try:
+        check_with()
+    except InvalidInputError as error:
+        with pytest.raises(type(error), match=re.escape(str(error))):
+            check_with(decode=msgspec.json.decode)
+        raise
+    check_with(decode=msgspec.json.decode)
 
 
 @pytest.mark.parametrize(
