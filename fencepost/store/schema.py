@@ -15,15 +15,7 @@ from typing import Any, cast
 import psycopg
 from psycopg import Connection, sql
 
-from fencepost.deliveries.states import (
-    FINISHED,
-    INITIAL,
-    UNDER_LEASE,
-    WAITING,
-    Fact,
-    State,
-    legal_moves,
-)
+from fencepost.deliveries.states import UNDER_LEASE, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
 from fencepost.store import connections, repairs
@@ -575,82 +567,3 @@ def state_lists() -> bytes:
         held=_quoted_sql_list(UNDER_LEASE),
         unfinished=_quoted_sql_list(WAITING | UNDER_LEASE),
     ).encode()
-
-
-def statements() -> Iterator[str]:
-    """Yield the DDL of the checks and triggers on deliveries and the trail, for early revisions."""
-    held = _quoted_sql_list(UNDER_LEASE)
-    unfinished = _quoted_sql_list(WAITING | UNDER_LEASE)
-    deliveries = "ALTER TABLE webhook_deliveries"
-    checks = {
-        "state_known": f"current_state IN ({_quoted_sql_list(State)})",
-        # A lease exists exactly while a worker holds the delivery.
-        "held_has_lease": f"(current_state IN ({held})) = (worker_id IS NOT NULL)"
-        " AND (worker_id IS NULL) = (lease_expires_at IS NULL)",
-        # Exactly the unfinished deliveries have a due time. So an index can select waiting
-        # deliveries by a due time and no worker, without the state column.
-        "unfinished_has_due": f"(current_state IN ({unfinished})) = (next_attempt_at IS NOT NULL)",
-        "dead_says_why": "(current_state = 'DLQ') = (dead_at IS NOT NULL)"
-        " AND (dead_at IS NULL) = (dead_reason IS NULL)",
-    }
-    for name, condition in checks.items():
-        yield f"{deliveries} DROP CONSTRAINT IF EXISTS {name}"
-        yield f"{deliveries} ADD CONSTRAINT {name} CHECK ({condition})"
-    yield "ALTER TABLE webhook_delivery_attempts DROP CONSTRAINT IF EXISTS trail_state_known"
-    yield (
-        "ALTER TABLE webhook_delivery_attempts ADD CONSTRAINT trail_state_known"
-        f" CHECK (state IN ({_quoted_sql_list([*State, *Fact])}))"
-    )
-    yield from triggers()
-
-
-def triggers() -> Iterator[str]:
-    """Yield the DDL of the triggers without the constraints, so that no table is scanned.
-
-    The WHEN clauses do the checking, and the function only raises the error. The clauses are short
-    because PostgreSQL parses them again for every statement. The update triggers run AFTER, because
-    a BEFORE UPDATE trigger would lock and copy each row once more.
-    """
-    yield from _trigger_ddl(
-        "webhook_deliveries_legal_move",
-        "AFTER UPDATE",
-        # Allow a legal transition with its exact number of trail rows, or a heartbeat.
-        "(OLD.current_state || '>' || NEW.current_state || '+' || (NEW.seq - OLD.seq)::text"
-        f" <> ALL ('{{{','.join(legal_transition_strings())}}}')"
-        " AND (NEW.current_state <> OLD.current_state OR NEW.seq <> OLD.seq))"
-        # Only a claim increments fencing_token, and only an attempt increments attempt_count.
-        " OR NEW.fencing_token <> OLD.fencing_token"
-        " + (NEW.current_state = 'LEASED' AND OLD.current_state <> 'LEASED')::int"
-        " OR NEW.attempt_count <> OLD.attempt_count"
-        " + (NEW.current_state = 'ATTEMPTED' AND OLD.current_state <> 'ATTEMPTED')::int"
-        # worker_id may be set or cleared, but never replaced: <> is true only if neither is NULL.
-        " OR NEW.worker_id <> OLD.worker_id",
-    )
-    immutable_columns = ("id", "event_id", "subscription_id", "event_type", "created_at")
-    yield from _trigger_ddl(
-        "webhook_deliveries_legal_values",
-        f"AFTER UPDATE OF budget_start, {', '.join(immutable_columns)}",
-        "NEW.budget_start < OLD.budget_start OR "
-        + " OR ".join(f"NEW.{name} <> OLD.{name}" for name in immutable_columns),
-    )
-    yield from _trigger_ddl(
-        "webhook_deliveries_legal_start",
-        "BEFORE INSERT",
-        f"NEW.current_state NOT IN ({_quoted_sql_list(INITIAL)}) OR NEW.attempt_count <> 0"
-        " OR NEW.fencing_token <> 0 OR NEW.budget_start <> 0 OR NEW.expiries <> 0"
-        f" OR NEW.seq <> (CASE NEW.current_state WHEN '{State.RECEIVED}' THEN 1 ELSE 2 END)",
-    )
-    yield from _trigger_ddl(
-        "webhook_deliveries_legal_end",
-        "BEFORE DELETE",
-        f"OLD.current_state NOT IN ({_quoted_sql_list(FINISHED)})",
-    )
-
-
-def _trigger_ddl(name: str, event: str, condition: str) -> Iterator[str]:
-    """Yield the DDL for a trigger that fires regardless of ``session_replication_role``."""
-    yield (
-        f"CREATE OR REPLACE TRIGGER {name} {event} ON webhook_deliveries FOR EACH ROW"
-        f" WHEN ({condition}) EXECUTE FUNCTION webhook_refuse_move()"
-    )
-    yield f"ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER {name}"

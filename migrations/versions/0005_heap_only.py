@@ -6,7 +6,6 @@ Locks: ACCESS EXCLUSIVE on deliveries throughout, while the table is read for th
 partial indexes.
 """
 
-from fencepost.store import schema
 from fencepost.store.schema import execute_sql
 
 revision = "0005"
@@ -15,6 +14,4 @@ down_revision = "0004"
 
 def upgrade() -> None:
     """Rebuild the indexes and add the guards that they rely on."""
-    conn = execute_sql("0005_heap_only.sql")
-    for statement in schema.statements():
-        conn.execute(statement)
+    execute_sql("0005_heap_only.sql", "0001_state_checks.sql", "0001_state_triggers.sql")
