@@ -182,7 +182,7 @@ class Subscription(SubscriptionOptions):
     endpoint_origin: str
     endpoint_masked: str
     header_names: tuple[str, ...]
-    state: str
+    state: Literal["active", "paused", "off"]
     paused_reason: str | None
     created_at: datetime
     removed_at: datetime | None
@@ -192,19 +192,14 @@ class Subscription(SubscriptionOptions):
     certificate_expires_at: datetime | None = None
     former_signatures: Mapping[str, Mapping[str, Any]] | None = field(default=None, hash=False)
     """The signature settings last used with each earlier scheme, restored on switching back."""
-    off_at: datetime | None = None  # when the subscription was turned off; ``state`` is "paused"
+    off_at: datetime | None = None  # since when it is off
     stop_cause: str | None = None  # a ``ChangeCause``, unless the subscription is active
     version: int = 1  # rises with every change
 
     @property
-    def shown_state(self) -> str:
-        """The state that users see: ``state``, or ``off`` if the subscription is turned off."""
-        return "off" if self.off_at else self.state
-
-    @property
     def is_stopped(self) -> bool:
         """Whether the subscription is paused or off, and so can be resumed."""
-        return self.state == "paused" and not self.removed_at
+        return self.state != "active" and not self.removed_at
 
     @property
     def options(self) -> SubscriptionOptions:

@@ -92,7 +92,6 @@ class Subscription(OrmModelBase):
     state: Mapped[str]
     paused_reason: Mapped[str | None]
     paused_at: Mapped[datetime | None]
-    off_at: Mapped[datetime | None]
     certificate_expires_at: Mapped[datetime | None]
     # SQLAlchemy reserves the plain name.
     metadata_: Mapped[dict[str, str]] = mapped_column("metadata", JSONB, deferred=True)

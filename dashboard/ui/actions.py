@@ -168,8 +168,8 @@ def buttons_for_subscription(
     """Return the actions that ``actor`` may take on a subscription."""
     if subscription.removed_at is not None:
         return []
-    hidden = {"pause"} if subscription.state == "paused" else {"resume"}
-    if subscription.off_at:
+    hidden = {"pause"} if subscription.is_stopped else {"resume"}
+    if subscription.state == "off":
         hidden.add("turn-off")
     if stays_off:
         hidden.add("resume")
@@ -191,7 +191,7 @@ def reword_action_for_subscription(
     subscription: Subscription, action: ActionButton
 ) -> ActionButton:
     """Return an action in the words that fit the subscription's signature scheme and state."""
-    if subscription.off_at and action.name == "resume":
+    if subscription.state == "off" and action.name == "resume":
         return replace(action, label="Turn on")
     if subscription.signs_with_one_secret and action.name == "rotate-secret":
         return replace(action, effect=_ROTATE_HELP_IF_ONE_SIGNATURE)

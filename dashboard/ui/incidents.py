@@ -182,7 +182,7 @@ def _place_url(report: IncidentReport, place: Place) -> str:
         period: dict[str, Any] = {
             "from": filters.format_time_bound(min(each.since for each in account.off_periods)),
             "to": None
-            if sub.off_at and not report.incident.settled_at
+            if sub.state == "off" and not report.incident.settled_at
             else filters.format_time_bound(max(each.until for each in account.off_periods)),
         }
         if is_portal_request():
@@ -288,7 +288,7 @@ def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:
 
 def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
     account = report.account
-    is_off = report.subscription.off_at is not None
+    is_off = report.subscription.state == "off"
     verb = "Turn on" if is_off else "Resume"
     state = (
         "It gets no events while it is off." if is_off else "Nothing is sent while it is paused."
@@ -336,7 +336,7 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
 def label_discard_button(report: IncidentReport) -> str | None:
     """Return the label of the button that gives up on what is stranded, if anything is."""
     account = report.account
-    if report.subscription.off_at:
+    if report.subscription.state == "off":
         return None
     if account.stranded or account.may_have_more_to_fetch:
         return f"Discard {account.in_words(account.stranded)}"

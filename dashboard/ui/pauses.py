@@ -16,12 +16,12 @@ from fencepost.subscriptions.states import ChangeCause
 
 def describe_stop(sub: Subscription, since: datetime | None) -> str:
     """Return the words that follow "Paused 5 min ago" or "Turned off 5 min ago". May be empty."""
-    if sub.state != "paused":
+    if sub.state == "active":
         return ""
     cause = ChangeCause(sub.stop_cause or ChangeCause.OPERATOR)
     if cause.is_automatic:
         sub = replace(sub, paused_reason=localize_timestamps(str(sub.paused_reason)))
-    if sub.off_at:
+    if sub.state == "off":
         is_hidden = g.actor.tenant and not (cause.is_automatic or cause is ChangeCause.CUSTOMER)
         return "" if is_hidden else f"({str(sub.paused_reason).removeprefix('turned off ')})"
     actor = _find_pausing_actor(sub, since)

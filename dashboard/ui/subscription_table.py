@@ -127,9 +127,9 @@ def _select_ids_by_list_filter(
 
 
 def _is_paused_sql_condition() -> ColumnElement[bool]:
-    """Return the condition that a subscription or its tenant is paused."""
+    """Return the condition that a subscription is paused or off, or its tenant is paused."""
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
-    return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
+    return SubscriptionRow.state.in_(("paused", "off")) | SubscriptionRow.tenant.in_(paused)
 
 
 def _candidate_ids_and_match_count(

@@ -468,9 +468,9 @@ def count_subscriptions(
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_UNHEALTHY_NAMES_SHOWN]}
     # Use a UNION: "is paused" and "its tenant is paused" each have an index, but an OR of the two
     # could use neither.
-    paused_query = ids_query.where(
-        Subscription.state == "paused", Subscription.off_at.is_(None)
-    ).union(ids_query.where(Subscription.tenant.in_(paused_tenants)))
+    paused_query = ids_query.where(Subscription.state == "paused").union(
+        ids_query.where(Subscription.tenant.in_(paused_tenants))
+    )
     worst_names = {
         id_: each.name if tenant else each.subscription_short_name for id_, each in worst.items()
     }

@@ -114,7 +114,7 @@ class SendingConditions:
         """Whether a pause of the subscription or its tenant applies to the delivery."""
         if self.tenant_paused_reason is not None:
             return True
-        return self.subscription.state == "paused" and not (
+        return self.subscription.state != "active" and not (
             self.is_subscription_removed or self.is_test
         )
 

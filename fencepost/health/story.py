@@ -185,14 +185,14 @@ def incident_headline(report: IncidentReport, *, for_customer: bool, zone: tzinf
     if sub.tenant not in {incident.tenant, "*"}:
         when = "after it recovered" if incident.recovered_at else "while it failed"
         return f"{name} was given to a tenant {when}"
-    if incident.recovered_at or incident.settled_at or not (incident.is_open or sub.off_at):
+    if incident.recovered_at or incident.settled_at or not (incident.is_open or sub.state == "off"):
         return _headline_after_trouble(report, name, for_customer=for_customer, zone=zone)
     return f"{name} {_describe_trouble(report)}"
 
 
 def _describe_trouble(report: IncidentReport) -> str:
     sub = report.subscription
-    if sub.off_at:
+    if sub.state == "off":
         cause = " by a 410" if sub.stop_cause == PauseCause.GONE else ""
         passed = report.account.passed_by
         passed_by = f"; {report.count_in_words(passed)} passed it by" if passed else ""
@@ -235,7 +235,7 @@ def _headline_after_trouble(
 
 
 def _describe_new_trouble(report: IncidentReport) -> str | None:
-    if report.subscription.off_at:
+    if report.subscription.state == "off":
         return "is off now"
     if report.subscription.is_stopped or report.is_tenant_paused:
         return "is paused now"

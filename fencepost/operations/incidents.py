@@ -204,7 +204,7 @@ class _Sending:
         self._start_replay(None)
         if not self._sub.ordered:
             pauses.resume_subscription(ctx, self._sub.id)
-        elif self._sub.off_at:  # a pause ends the passing by, and lets nothing overtake yet
+        elif self._sub.state == "off":  # a pause ends the passing by, and lets nothing overtake yet
             pauses.stop_subscription(ctx, self._sub.id, reason="to send what it missed in order")
         self._start_backfills(read_account(ctx, self._report.incident, self._sub))
         if self._sub.ordered:
@@ -250,7 +250,7 @@ def discard_missing_events(
     account = report.account
     sub = report.subscription
     _require_token_scopes(ctx, ["discards", "subscriptions"] if account.to_fetch else ["discards"])
-    if sub.off_at:
+    if sub.state == "off":
         raise ConflictError("The endpoint is off, so more passes it by. Turn it on, or remove it.")
     if account.may_grow and _periods_to_fetch(account):
         raise ConflictError(

@@ -31,7 +31,7 @@ class Allowance:
 
     def why_not_turn_on(self, sub: Subscription) -> str | None:
         """Return why the caller cannot resume or pause an endpoint that is off, or None."""
-        if sub.off_at is None or sub.managed:
+        if sub.state != "off" or sub.managed:
             return None
         return self._explain(
             self.on, "you have {count} on or paused. To turn this one on, turn off {excess}"

@@ -270,7 +270,7 @@ def subscription_json(
         url=url or sub.endpoint_masked,
         headers=dict.fromkeys(sub.header_names, CREDENTIAL_MASK),
         client_certificate=certificate,
-        state=sub.shown_state,
+        state=sub.state,
         **_diagnosis_json_fields(diagnosis),
     )
 

@@ -145,11 +145,19 @@ CASE e.state WHEN 'LEASE_EXPIRED' THEN 'lease_expired' WHEN 'FAILED' THEN e.deta
 (d.seq > 5 OR d.current_state <> 'DELIVERED')
 
 -- name: subscription_state
--- The SubscriptionState of subscription s. Off is stored as a pause with off_at.
-CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END
+-- The SubscriptionState of subscription s.
+CASE WHEN s.removed_at IS NOT NULL THEN 'removed' ELSE s.state END
 
 -- name: is_active
 s.state = 'active' AND s.removed_at IS NULL
+
+-- name: is_paused_or_off
+-- Either holds the deliveries of subscription s.
+s.state IN ('paused', 'off')
+
+-- name: patterns_in_force
+-- The patterns that subscription s matches new events with.
+CASE s.state WHEN 'off' THEN ARRAY[]::text[] ELSE s.event_type_patterns END
 
 -- name: follows_endpoint_health
 -- Whether its retries wait while the endpoint is down or rests, and come early once it is back.
@@ -164,7 +172,7 @@ n.paused_reason IS NOT NULL
 (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
 
 -- name: is_sending_paused
-(s.state = 'paused' OR {has_paused_tenant})
+({is_paused_or_off} OR {has_paused_tenant})
 
 -- name: is_subscription_paused(sub)
 -- Also false for a removed subscription, whose deliveries are about to end.

@@ -62,7 +62,7 @@ BEGIN
     s.oauth2_sealed := substr(s.oauth2_sealed, length(s.oauth2_sealed) - 15);
     s.certificate_sealed := substr(s.certificate_sealed, length(s.certificate_sealed) - 15);
     RETURN to_jsonb(s) - '{changed_in, config_version, created_at, updated_at, paused_at, resumed_at, tenant_since, types_since,
-                           event_type_patterns, tenant_patterns, former_types, former_signatures, off_periods, import_ids,
+                           event_type_patterns, former_types, former_signatures, off_periods, import_ids,
                            keeps_bodies}'::text[];
 END $$;
 
@@ -95,7 +95,7 @@ CREATE FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_s
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
     new_id CONSTANT uuid := fencepost_uuid7(moment);
-    state CONSTANT text := CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END;
+    state CONSTANT text := CASE WHEN s.removed_at IS NOT NULL THEN 'removed' ELSE s.state END;
     body bytea;
 BEGIN
     body := convert_to((more || jsonb_build_object(

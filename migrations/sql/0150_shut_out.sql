@@ -1,5 +1,5 @@
-ALTER TABLE webhook_subscriptions DROP needs_revision;
 ALTER TABLE webhook_tenants DROP node, DROP former_nodes, DROP told_reason;
+ALTER TABLE webhook_subscriptions DROP needs_revision, DROP tenant_patterns, DROP old_patterns, DROP old_former_types, DROP old_state;
 ALTER TABLE webhook_replays DROP nodes, DROP recent;
 ALTER TABLE webhook_replay_parts DROP fraction;
 ALTER TABLE webhook_discards DROP nodes;

@@ -13,6 +13,7 @@ BEGIN
     FOR replaced IN
         SELECT * FROM (VALUES
             ('webhook_subscriptions', 'needs_revision', own),
+            ('webhook_subscriptions', 'tenant_patterns', own),
             ('webhook_replays', 'nodes', own),
             ('webhook_replays', 'recent', own),
             ('webhook_discards', 'nodes', own),

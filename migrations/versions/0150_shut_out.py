@@ -29,6 +29,7 @@ def upgrade() -> None:
     execute_sql("0150_functions.sql", "0150_fleet.sql", "0150_transactions.sql")
     execute_in_views("0150_token_views.sql")
     execute_sql("0150_tokens.sql", "0150_reasons.sql")
+    execute_sql("0150_subscriptions.sql")
     execute_in_views("0150_views.sql")
     execute_sql("0150_shut_out.sql")
     execute_sql().execute(state_lists())

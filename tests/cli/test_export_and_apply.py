@@ -66,7 +66,7 @@ def stored(url, keyring):
         subs = {
             sub.name: (
                 replace(sub.options, signature_header=sub.signature_format.header),
-                sub.shown_state,
+                sub.state,
                 read_subscription_secrets(conn, keyring, sub.id),
             )
             for sub in snapshot.read_all_subscriptions(conn)

@@ -43,7 +43,6 @@ REFUSED: Final = [
             ("name", "''"), ("signature_scheme", "'x'"), ("max_attempts", 0),
             ("max_attempts", 1001), ("backoff_base_seconds", 0), ("backoff_cap_seconds", 0),
             ("retry_preset", "'x'"), ("rate_limit_per_second", 0),
-            ("state", "'x'"),
         )
     ),
     Refused(
@@ -57,7 +56,9 @@ REFUSED: Final = [
         "max_endpoints_is_a_count",
         "INSERT INTO webhook_tenants (id, max_endpoints) VALUES ('a', -1)",
     ),
-    Refused("paused_says_why", SUBSCRIPTION.format("state = 'paused'")),
+    Refused("state_is_known", SUBSCRIPTION.format("state = 'x', paused_reason = 'x'")),
+    Refused("stopped_says_why", SUBSCRIPTION.format("state = 'paused'")),
+    Refused("off_says_since", SUBSCRIPTION.format("off_at = now()")),
     Refused("event_type_form", EVENT.format("repeat('a', 129), 0, NULL")),
     Refused("event_type_form", EVENT.format("'a b', 0, NULL")),
     Refused("webhook_events_payload_bytes_check", EVENT.format("'a', -1, NULL")),

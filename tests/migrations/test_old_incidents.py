@@ -120,7 +120,7 @@ def test_stop_by_a_410_under_0_5_0_is_kept_and_notified_once(old):
     old.send_notices(0, 700, 1400)
     found = [*old.incidents("off"), *old.incidents("gone")]
     assert [(each.stage, each.ended_by) for each in found] == [("paused", "off"), ("paused", None)]
-    causes = "SELECT DISTINCT stop_cause FROM webhook_subscriptions WHERE state = 'paused'"
+    causes = "SELECT DISTINCT stop_cause FROM webhook_subscriptions WHERE state <> 'active'"
     assert old.conn.execute(causes).fetchall() == [("gone",)]
     lacks = [accounts.read_account(old.conn, each, keep=KEEP) for each in found]
     assert [(each.dead, each.paused, each.passed_by) for each in lacks] == [(1, 0, 2), (1, 2, 0)]

@@ -5,7 +5,7 @@ from psycopg.types.json import Jsonb
 
 from support.factories import make_subscription
 
-PAUSE = "state = 'paused', paused_at = now(), paused_reason = 'x'"
+TURN_OFF = "state = 'off', paused_reason = 'x'"
 UNSENT = {"unsent": True}
 
 
@@ -16,7 +16,7 @@ def change_subscription(db, assignments, returning):
 
 def test_editing_the_types_of_a_subscription_that_is_off_begins_a_new_period(db):
     make_subscription(db)
-    assert len(change_subscription(db, f"{PAUSE}, off_at = now()", "off_periods")) == 1
+    assert len(change_subscription(db, TURN_OFF, "off_periods")) == 1
     before, after = change_subscription(db, "event_types = '{a.b}'", "off_periods")
     assert (after["since"], after["event_types"]) == (before["until"], ["a.b"])
 

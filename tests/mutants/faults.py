@@ -693,8 +693,8 @@ FAULTS: Final = [
     Fault(
         "a removed endpoint's events are discarded unseen",
         "fencepost/store/configuration/subscriptions.sql",
-        "(WHERE state = 'paused' OR removed_at IS NOT NULL)",
-        "(WHERE state = 'paused' AND removed_at IS NULL)",
+        "(WHERE state <> 'active' OR removed_at IS NOT NULL)",
+        "(WHERE state <> 'active' AND removed_at IS NULL)",
         (_ACCOUNT,),
     ),
     Fault(

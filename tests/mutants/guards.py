@@ -183,7 +183,6 @@ _TESTS_BY_TRIGGER: Final = {
     "webhook_tenants_outcomes": ("tests/stats/test_outcomes.py",),
     "webhook_durable": ("tests/publishing/test_durability.py",),
     "webhook_subscriptions_types": ("tests/worker/sending/fanout/test_former_types.py",),
-    "webhook_subscriptions_off": ("tests/dashboard/views/test_off.py",),
     "webhook_sequence": ("tests/system/guest/test_schema_objects.py",),
     "webhook_operator_actions_doorbell": ("tests/system/guest/test_costs.py",),
     "webhook_subscriptions_version": _APP_EVENTS,

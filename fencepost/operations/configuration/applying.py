@@ -510,7 +510,7 @@ class Plan:
             entry, "subscription", terms.name, terms.tenant, entry.fields.get("id")
         )
         new_fields = _subscription_fields_to_diff(terms, spec.endpoint.url, spec)
-        old_state = old.shown_state if old else "active"
+        old_state = old.state if old else "active"
         state = _wanted_subscription_state(old_state, entry.fields)
         run: Callable[[], Subscription]
         if old is None or secrets is None:
@@ -600,7 +600,7 @@ class Plan:
         self, sub: Subscription, state: str, *, is_new: bool = False
     ) -> None:
         conn, actor = self._conn, self._actor
-        if state == sub.shown_state:
+        if state == sub.state:
             return
         if state == "off":
             # A customer who has heard that events wait must hear that they no longer do.

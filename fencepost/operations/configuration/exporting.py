@@ -129,8 +129,8 @@ def _export_subscription(
     fields = _drop_defaults(leading_fields | terms, defaults)
     entry = {**fields, "event_types": sub.event_types}
     fields |= to_spell_out(sub, entry, None if is_moving else conventions)
-    if is_moving and sub.state == "paused":
-        flag = "turned_off" if sub.off_at else "paused"
+    if is_moving and sub.state != "active":
+        flag = "turned_off" if sub.state == "off" else "paused"
         fields[flag] = True
     if sub.header_names:
         fields["headers"] = dict.fromkeys(sub.header_names, CREDENTIAL_MASK)

@@ -319,6 +319,6 @@ def _stored_settings(ctx: OperationContext, sub: Subscription) -> _Settings:
         frozenset(secrets.headers.items()),
         sub.user_agent,
         sub.signature_scheme,
-        sub.shown_state != "active",
+        sub.state != "active",
         sub.http_method,
     )

@@ -39,7 +39,7 @@ taking AS MATERIALIZED (
 )
 SELECT s.id, s.name, s.tenant, {subscription_state} AS state,
        ARRAY(SELECT own.glob FROM unnest(s.event_types) AS own(glob) WHERE own.glob = ANY (taking.globs)) AS patterns
-  FROM (SELECT s.id, s.name, s.tenant, s.state, s.off_at, s.removed_at, s.event_types,
+  FROM (SELECT s.id, s.name, s.tenant, s.state, s.removed_at, s.event_types,
                lower(coalesce(n.name, n.id)) COLLATE "C" AS owner
           FROM webhook_subscriptions s
           LEFT JOIN webhook_tenants n ON n.id = s.tenant

@@ -7,7 +7,7 @@
 id, {option_columns}, endpoint_origin, endpoint_masked, header_names, state,
 fencepost_pause_reason(id, paused_reason) AS paused_reason,
 created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at, version,
-CASE WHEN state = 'paused' OR removed_at IS NOT NULL THEN stop_cause END AS stop_cause
+CASE WHEN state <> 'active' OR removed_at IS NOT NULL THEN stop_cause END AS stop_cause
 
 -- name: generate_ids
 -- Generate the ids of a subscription and its secret before the insert, because sealed values are bound to these ids.
@@ -57,12 +57,12 @@ SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
 
 -- name: read_endpoint_usage
-SELECT (SELECT t.max_endpoints FROM webhook_tenants t WHERE t.id = %(tenant)s), count(*), count(*) FILTER (WHERE off_at IS NULL)
+SELECT (SELECT t.max_endpoints FROM webhook_tenants t WHERE t.id = %(tenant)s), count(*), count(*) FILTER (WHERE state <> 'off')
   FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL AND NOT managed
 
 -- name: list_active_and_stopped_ids
 SELECT array_agg(id) FILTER (WHERE state = 'active' AND removed_at IS NULL),
-       array_agg(id) FILTER (WHERE state = 'paused' OR removed_at IS NOT NULL)
+       array_agg(id) FILTER (WHERE state <> 'active' OR removed_at IS NOT NULL)
   FROM webhook_subscriptions WHERE tenant = %(tenant)s
 
 -- name: count_recent_test_events
@@ -122,10 +122,8 @@ RETURNING {subscription_columns}
 
 -- name: stop_subscription
 -- Pause a subscription, or turn it off.
--- While off_at is set, a trigger makes it match no event.
 UPDATE webhook_subscriptions s
-   SET state = 'paused', stop_cause = %(cause)s, paused_reason = %(reason)s,
-       off_at = CASE WHEN %(target)s = 'off' THEN fencepost_now() END,
+   SET state = %(target)s, stop_cause = %(cause)s, paused_reason = %(reason)s,
        paused_at = fencepost_now(), updated_at = fencepost_now()
  WHERE id = %(id)s
    AND {subscription_state} = ANY (%(sources)s)                     -- guard: stopped once; the first reason stays
@@ -134,9 +132,8 @@ RETURNING {subscription_columns}
 -- name: automatic_stop_ctes
 -- CTEs that stop the subscriptions in the caller's CTE "to_stop".
 -- A locked one is skipped, so that it cannot block a worker.
--- For a subscription with off_when_gone, a trigger turns the pause for a 410 into off.
 stoppable AS MATERIALIZED (
-    SELECT s.id, w.reason
+    SELECT s.id, w.reason, CASE WHEN s.off_when_gone AND {cause} = 'gone' THEN 'off' ELSE 'paused' END AS target
       FROM to_stop w, webhook_subscriptions s
      WHERE s.id = w.id
        AND {subscription_state} = ANY ({sources})                   -- guard: paused once
@@ -145,7 +142,7 @@ stoppable AS MATERIALIZED (
 ),
 paused AS (
     UPDATE webhook_subscriptions s
-       SET state = 'paused', stop_cause = {cause}, paused_reason = g.reason, paused_at = t.now, updated_at = t.now
+       SET state = g.target, stop_cause = {cause}, paused_reason = g.reason, paused_at = t.now, updated_at = t.now
       FROM stoppable g CROSS JOIN t
      WHERE s.id = g.id
     RETURNING s.id, s.paused_reason

@@ -42,7 +42,7 @@ CASE WHEN d.dead_reason IS DISTINCT FROM 'filtered' AND {is_sent_again_after_set
 
 -- name: is_paused
 -- A tenant's pause also holds the deliveries of its removed subscriptions.
-(SELECT (s.state = 'paused' AND s.removed_at IS NULL) OR {has_paused_tenant}
+(SELECT ({is_paused_or_off} AND s.removed_at IS NULL) OR {has_paused_tenant}
    FROM webhook_subscriptions s WHERE s.id = {sub})
 
 -- name: was_held_up
@@ -330,11 +330,11 @@ SELECT true FROM webhook_tenant_outbox o
 -- As in delivery_place, an event from after the recovery counts once it is a minute old.
 WITH
 s AS MATERIALIZED (
-    SELECT s.id, s.tenant, s.event_type_patterns || s.tenant_patterns AS patterns,
+    SELECT s.id, s.tenant, s.event_type_patterns AS patterns,
            least(t.now - interval '1 second',
                  greatest(coalesce(%(recovered_at)s, t.now), t.now - interval '1 minute')) AS until
       FROM webhook_subscriptions s CROSS JOIN fencepost_now() AS t(now)
-     WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.off_at IS NULL
+     WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.state <> 'off'
 ),
 oldest AS (SELECT o.event_id, o.tenant, o.created_at FROM webhook_tenant_outbox o ORDER BY o.id LIMIT %(maximum)s)
 SELECT count(*) = %(maximum)s

@@ -124,8 +124,8 @@ SELECT 'subscription.failing', f.subscription_id, f.share, f.note, f.began_at
 -- so that an endpoint that rejects alerts does not cause another alert.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
- WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.off_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
-   AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern)
+ WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
+   AND EXISTS (SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
                 WHERE NOT {is_own_type(p.pattern)})
 
 -- name: check_tenant_paused
@@ -214,7 +214,7 @@ SELECT {alert_columns}
 -- name: why_unresolved
 -- Why events still cannot leave as alert a closes, or NULL.
 -- Short of a stop, the alert of an incident that has not recovered closes only if its failures were withdrawn.
-CASE WHEN (SELECT s.removed_at IS NOT NULL OR s.state = 'paused' FROM webhook_subscriptions s
+CASE WHEN (SELECT s.removed_at IS NOT NULL OR {is_paused_or_off} FROM webhook_subscriptions s
             WHERE s.id = a.subscription_id) THEN 'stop'
      WHEN (SELECT {has_paused_tenant} FROM webhook_subscriptions s WHERE s.id = a.subscription_id) THEN 'blocked'
      WHEN a.kind = 'subscription.failing'
@@ -238,7 +238,7 @@ a.id, a.kind, nullif(a.subscription_id, {all_subscriptions_id}) AS subscription_
 s.name AS subscription, a.value, a.note, a.since,
 a.opened_at, a.closed_at, s.tenant, (SELECT n.name FROM webhook_tenants n WHERE n.id = s.tenant) AS tenant_name,
 a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
-CASE WHEN coalesce(s.removed_at, CASE WHEN s.state = 'paused' THEN s.paused_at END) <= a.closed_at THEN 'stop'
+CASE WHEN coalesce(s.removed_at, CASE WHEN {is_paused_or_off} THEN s.paused_at END) <= a.closed_at THEN 'stop'
      ELSE a.closed_because END AS closed_because,
 coalesce((SELECT {whose_outage} FROM webhook_incidents i
            WHERE a.kind = 'subscription.failing' AND a.closed_at IS NULL
@@ -268,7 +268,7 @@ WITH a AS (
     SELECT fencepost_uuid7(t.now), 'subscription.off', s.id, 0, s.paused_reason, s.off_at, t.now, t.now, t.now
       FROM webhook_subscriptions s
      CROSS JOIN {now_subquery} t
-     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[])
+     WHERE s.state = 'off' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[])
        AND s.off_at > (SELECT coalesce(e.at, t.now) - interval '1 hour' FROM webhook_alerts_evaluated e)
        AND (s.id, s.off_at) NOT IN (SELECT o.subscription_id, o.since FROM webhook_alerts o
                                      WHERE o.kind = 'subscription.off')

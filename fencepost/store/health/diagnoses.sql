@@ -4,7 +4,7 @@
 
 -- name: read_pauses_and_incidents
 SELECT s.id, s.name, s.tenant, n.name,
-       CASE WHEN s.off_at IS NOT NULL THEN 'off' WHEN {is_tenant_paused} THEN 'tenant_paused'
+       CASE WHEN s.state = 'off' THEN 'off' WHEN {is_tenant_paused} THEN 'tenant_paused'
             WHEN s.state = 'paused' THEN 'paused' END AS pause,
        coalesce(s.off_at, CASE WHEN {is_tenant_paused} THEN n.paused_at
                                WHEN s.state = 'paused' THEN s.paused_at END) AS paused_at,
@@ -21,7 +21,7 @@ SELECT s.id, s.name, s.tenant, n.name,
   LEFT JOIN LATERAL (
        SELECT * FROM webhook_incidents i
         WHERE i.subscription_id = s.id
-          AND ({is_incident_unhealthy} OR (i.ended_by = 'off' AND i.settled_at IS NULL AND s.off_at IS NOT NULL))
+          AND ({is_incident_unhealthy} OR (i.ended_by = 'off' AND i.settled_at IS NULL AND s.state = 'off'))
         ORDER BY i.closed_at DESC NULLS FIRST
         LIMIT 1) i ON true
 
@@ -108,7 +108,7 @@ SELECT d.id FROM webhook_deliveries d
 WITH
 {stuck_work_ctes},
 subs AS MATERIALIZED (
-    SELECT s.id, s.tenant, s.ordered, s.event_type_patterns || s.tenant_patterns AS patterns,
+    SELECT s.id, s.tenant, s.ordered, {patterns_in_force} AS patterns,
            greatest(s.resumed_at, n.resumed_at) AS resumed_at,
            num_nonnulls({max_in_flight_in_force}, {rate_in_force}, n.max_in_flight,
                         n.rate_limit_per_second) > 0 AS is_limited
@@ -231,12 +231,12 @@ SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = ANY (%(tenants)s) AND 
 -- name: count_total_and_paused
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
        (SELECT count(*) FROM webhook_subscriptions s
-         WHERE s.state = 'paused' AND s.off_at IS NOT NULL AND s.stop_cause = 'gone' AND s.removed_at IS NULL) AS gone,
+         WHERE s.state = 'off' AND s.stop_cause = 'gone' AND s.removed_at IS NULL) AS gone,
        (SELECT count(*) FROM webhook_subscriptions s
-         WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
+         WHERE s.state = 'paused' AND s.removed_at IS NULL
            AND NOT {has_paused_tenant}) AS paused,
        (SELECT count(*) FROM webhook_subscriptions s
-         WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
+         WHERE s.state = 'paused' AND s.removed_at IS NULL
            AND NOT {has_paused_tenant}
            AND (s.stop_cause IN ('failing', 'gone') OR s.id IN (SELECT i.subscription_id FROM webhook_open_incidents i))) AS failing,
        (SELECT count(*)

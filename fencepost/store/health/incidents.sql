@@ -34,7 +34,7 @@ i.settled_at IS NOT NULL
 -- name: is_stalled
 -- A subscription's unsettled incidents all lack the same events, so only the newest is listed.
 i.settled_at IS NULL AND (i.recovered_at IS NOT NULL OR i.paused_at IS NOT NULL)
-AND (SELECT s.removed_at IS NULL AND s.off_at IS NULL
+AND (SELECT s.removed_at IS NULL AND s.state <> 'off'
             AND (i.paused_at IS NOT NULL OR s.off_periods IS NOT NULL OR {lacks_more_than_older})
        FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 AND (SELECT true FROM webhook_incidents n

@@ -14,8 +14,8 @@ s.endpoint_origin AS origin, s.managed AS is_managed
 -- The tenant's other subscriptions that name the notice about subscription s, by its stored type or as it is sent.
 ARRAY(SELECT o.id FROM webhook_subscriptions o
        WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
-         AND (fencepost_takes_type(o.tenant_patterns, 'fencepost.endpoint.' || n.kind)
-              OR EXISTS (SELECT FROM unnest(o.tenant_patterns) AS p(pattern)
+         AND (fencepost_takes_type(o.event_type_patterns, 'fencepost.endpoint.' || n.kind)
+              OR EXISTS (SELECT FROM unnest(o.event_type_patterns) AS p(pattern)
                           WHERE starts_with(p.pattern, %(sent_prefix)s) AND %(sent_prefix)s || n.kind LIKE p.pattern))
        ORDER BY (SELECT true FROM webhook_open_incidents f WHERE f.subscription_id = o.id) NULLS FIRST, o.id
        LIMIT %(max_told)s) AS recipients
@@ -88,7 +88,7 @@ told AS (
 )
 SELECT {endpoint_columns}, 'recovered' AS kind, 'complete' AS reason,
        i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter,
-       CASE WHEN s.off_at IS NOT NULL THEN 'off'
+       CASE WHEN s.state = 'off' THEN 'off'
             WHEN s.state = 'paused' OR {is_tenant_paused} THEN 'paused' END AS stopped_as
   FROM told i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id AND s.tenant = i.tenant AND s.removed_at IS NULL
@@ -175,7 +175,7 @@ told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
     SELECT s.id, 'paused', s.paused_at
       FROM webhook_subscriptions s
-     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*'
+     WHERE {is_paused_or_off} AND s.removed_at IS NULL AND s.tenant <> '*'
        -- A scalar subquery forces one index lookup per row.
        -- With stale statistics, NOT EXISTS could compare every pair of rows.
        AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = 'paused') IS NULL
@@ -183,14 +183,14 @@ told AS (
      LIMIT %(limit)s
     RETURNING *
 )
-SELECT {endpoint_columns}, n.kind, CASE WHEN s.off_at IS NULL THEN s.stop_cause ELSE 'off' END AS reason,
+SELECT {endpoint_columns}, n.kind, CASE s.state WHEN 'off' THEN 'off' ELSE s.stop_cause END AS reason,
        greatest(n.since, s.tenant_since) AS since,
        (SELECT i.id FROM webhook_incidents i
          WHERE i.subscription_id = s.id AND i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.settled_at IS NULL
          ORDER BY i.id DESC LIMIT 1) AS incident_id, {recipients_column}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
- WHERE s.stop_cause = ANY (CASE WHEN s.off_at IS NULL THEN %(told_pauses)s::text[] ELSE %(told_offs)s::text[] END)
+ WHERE s.stop_cause = ANY (CASE s.state WHEN 'off' THEN %(told_offs)s::text[] ELSE %(told_pauses)s::text[] END)
 
 -- name: claim_notices_of_ended_problems
 -- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced,
@@ -201,7 +201,7 @@ WITH
 over AS (
     DELETE FROM webhook_notices n
      WHERE (SELECT CASE split_part(n.kind, ' ', 1)
-                   WHEN 'paused' THEN s.state = 'paused' AND s.paused_at = n.since
+                   WHEN 'paused' THEN {is_paused_or_off} AND s.paused_at = n.since
                    WHEN 'certificate' THEN s.certificate_expires_at = n.since END
               FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
     RETURNING *

@@ -223,7 +223,7 @@ SELECT i.id, max(d.updated_at), 'resent', array_agg(d.id)::text
 -- The incidents that recovered or were turned off, with the facts that decide whether they are settled.
 -- The newest is checked even if settled, until its end is announced, because deliveries may be missing again.
 SELECT i.*, {has_missing_deliveries} AS lacks_deliveries, s.off_periods IS NOT NULL AS was_off,
-       s.off_at IS NOT NULL AS is_off, s.removed_at,
+       s.state = 'off' AS is_off, s.removed_at,
        nullif(s.tenant, '*') IS DISTINCT FROM i.tenant AS is_reassigned
   FROM (SELECT {columns} FROM webhook_incidents i
          WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND (i.recovered_at IS NOT NULL OR i.ended_by = 'off')

@@ -85,7 +85,7 @@ SELECT i.id, f.*
         WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(maximum)s) f
 
 -- name: columns_for_reasons
-s.tenant, s.tenant_patterns, s.event_types, s.former_types, s.off_at, s.created_at, s.tenant_since, s.removed_at
+s.tenant, s.state, s.event_type_patterns, s.former_types, s.created_at, s.tenant_since, s.removed_at
 
 -- name: read_no_delivery_reasons
 -- Return why each event has no delivery.
@@ -105,14 +105,14 @@ SELECT e.id,
   FROM unnest(%(ids)s::uuid[], %(tenants)s::text[], %(types)s::text[], %(times)s::timestamptz[])
        AS e(id, tenant, event_type, created_at)
  CROSS JOIN LATERAL (
-       SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY (s.tenant_patterns)) AS wants_it,
-              bool_or(CASE WHEN s.was_off THEN fencepost_takes_type(fencepost_patterns(s.event_types), e.event_type) END) AS was_off
-         FROM (SELECT s.tenant, s.tenant_patterns, s.event_types,
-                      coalesce((SELECT f.was -> 'patterns' ? '(off)'
+       SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY ({patterns_in_force})) AS wants_it,
+              bool_or(CASE WHEN s.was_off THEN fencepost_takes_type(s.event_type_patterns, e.event_type) END) AS was_off
+         FROM (SELECT s.tenant, s.state, s.event_type_patterns,
+                      coalesce((SELECT f.was -> 'patterns' = '[]'
                                   FROM jsonb_array_elements(s.former_types) WITH ORDINALITY AS f(was, place)
                                  WHERE (f.was -> 'until')::numeric > extract(epoch FROM e.created_at)
                                  ORDER BY f.place LIMIT 1),
-                               s.off_at IS NOT NULL) AS was_off
+                               s.state = 'off') AS was_off
                  FROM (SELECT {columns_for_reasons} FROM webhook_subscriptions s WHERE s.tenant IN (e.tenant, '*')
                        UNION ALL
                        SELECT * FROM without_tenant WHERE e.tenant IS NULL) s

@@ -84,4 +84,4 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.noted_at, f
 SELECT s.id, {is_tenant_paused} AS is_tenant_paused
   FROM webhook_subscriptions s
   LEFT JOIN LATERAL (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
- WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL AND (s.state = 'paused' OR {is_tenant_paused})
+ WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL AND ({is_paused_or_off} OR {is_tenant_paused})

@@ -142,6 +142,10 @@ SELECT c.delivery_id, c.current_state, c.event_id
 -- name: list_event_types_in_batch
 SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 
+-- name: is_shared_subscriber
+-- It takes events, and belongs to no single tenant. The indexes of the patterns have this condition.
+(s.tenant <> '*') IS NOT TRUE AND s.removed_at IS NULL AND s.state <> 'off'
+
 -- name: verify_events
 -- Limit every table to the batch's range of event ids. Otherwise the planner would scan whole tables.
 WITH
@@ -150,12 +154,12 @@ without_tenant AS MATERIALIZED (
     SELECT k.event_type, s.id, s.tenant
       FROM unnest(%(types)s::text[]) AS k(event_type)
       JOIN webhook_subscriptions s
-        ON s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')]
+        ON {is_shared_subscriber} AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')]
     UNION
     SELECT k.event_type, s.id, s.tenant
       FROM webhook_subscriptions s
       JOIN unnest(%(types)s::text[]) AS k(event_type) ON fencepost_takes_type(s.event_type_patterns, k.event_type)
-     WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+     WHERE {is_shared_subscriber} AND fencepost_has_wildcard(s.event_type_patterns)
 ),
 e AS MATERIALIZED (
     SELECT e.id, e.event_type, e.idempotency_key, e.only_subscription_id, e.tenant, e.created_at
@@ -180,7 +184,7 @@ SELECT e.id AS event_id, e.subscription_id
         SELECT e.*, s.id
           FROM e
          CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.tenant = e.tenant OFFSET 0) s
-         WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY (s.tenant_patterns)
+         WHERE e.tenant IS NOT NULL AND s.removed_at IS NULL AND e.event_type LIKE ANY ({patterns_in_force})
            AND e.event_type NOT IN (SELECT p.name FROM webhook_once_private_types p)) e
  WHERE e.only_subscription_id IS NULL
    AND (SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)

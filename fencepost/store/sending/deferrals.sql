@@ -58,7 +58,7 @@ RETURNING d.id
 
 -- name: clock_stopped_at_query
 -- When a pause, a hold or a failure on our side stopped the clock of delivery l's retry window, or NULL.
-SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
+SELECT least(CASE WHEN {is_paused_or_off} THEN s.paused_at END,
              (SELECT i.last_failure_at FROM webhook_incidents i
                WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.down_since IS NULL),
              (SELECT n.paused_at FROM webhook_tenants n WHERE n.id = s.tenant AND {is_tenant_paused}),

@@ -251,7 +251,7 @@ refused AS MATERIALIZED (
 -- The webhook_flows row, through which workers share a subscription's limits,
 -- is read only if the subscription is ordered or has its own limit.
 visitable AS MATERIALIZED (
-    SELECT v.*, s.resumed_at, {max_in_flight_in_force} AS max_in_flight, {rate_in_force} AS rate, s.state = 'paused' AS is_paused,
+    SELECT v.*, s.resumed_at, {max_in_flight_in_force} AS max_in_flight, {rate_in_force} AS rate, {is_paused_or_off} AS is_paused,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
            CASE WHEN (s.ordered OR {max_in_flight_in_force} IS NOT NULL OR {rate_in_force} IS NOT NULL)
                      AND s.removed_at IS NULL
@@ -909,7 +909,7 @@ SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e
 -- name: read_endpoints
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed,
        s.certificate_sealed, {option_columns},
-       s.keeps_bodies, s.config_version, s.state = 'paused' AS is_paused,
+       s.keeps_bodies, s.config_version, {is_paused_or_off} AS is_paused,
        s.removed_at IS NOT NULL AS is_removed, s.managed AS is_managed,
        s.removed_at IS NOT NULL AND s.stop_cause IS NOT DISTINCT FROM 'gone' AS is_removed_by_410,
        {has_paused_tenant} AS is_tenant_paused,

@@ -67,7 +67,7 @@ SELECT
  WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.created_at <= e.created_at
    AND (s.tenant IS NOT NULL OR o.tenant IS NULL) AND coalesce(s.tenant = %(tenant)s, %(tenant)s::text IS NULL)
    AND coalesce(s.id = e.only_subscription_id,
-                fencepost_takes_type(s.event_type_patterns || s.tenant_patterns, e.event_type)
+                fencepost_takes_type({patterns_in_force}, e.event_type)
                 AND NOT {is_own_type(e.event_type)})
 
 -- name: read_backlog

@@ -35,7 +35,7 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
 -- name: read_subscription_health
 -- The time of the last response is not indexed, so search the newest deliveries.
 -- While the endpoint fails, those may all be unsent, so also check the newest failed delivery.
-SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
+SELECT s.id, CASE WHEN {is_paused_or_off} THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
        f.began_at AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
        a.last_error AS error, s.updated_at AS changed_at
   FROM webhook_subscriptions s

@@ -73,7 +73,7 @@ HAVING (count(DISTINCT r.run) >= %(least)s
         OR count(DISTINCT r.run) FILTER (WHERE r.has_none_recovered AND r.run < r.last_run) > 1
         OR bool_or(r.run < r.last_run AND (r.is_alone OR r.has_none_recovered AND r.last_error = 'http_4xx'))
         OR bool_or(r.has_none_arrived AND r.last_error = 'http_4xx'))
-   AND (SELECT s.removed_at IS NULL AND r.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns)
+   AND (SELECT s.removed_at IS NULL AND r.event_type LIKE ANY ({patterns_in_force})
           FROM webhook_subscriptions s WHERE s.id = r.subscription_id)
 UNION ALL
 SELECT o.event_type, NULL, 0, max(o.updated_at), true FROM outcomes o WHERE o.has_arrived GROUP BY o.event_type

@@ -53,8 +53,7 @@ def read(client, path):
 
 def states(records):
     return records.value(
-        "SELECT array_agg(CASE WHEN off_at IS NULL THEN state ELSE 'off' END ORDER BY name)"
-        " FROM webhook_subscriptions WHERE removed_at IS NULL"
+        "SELECT array_agg(state ORDER BY name) FROM webhook_subscriptions WHERE removed_at IS NULL"
     )
 
 
