@@ -16,12 +16,14 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fencepost.bench import lifetime, outage
 from fencepost.bench.api import run_api_benchmarks
+from fencepost.bench.bulk import measure_bulk_interfaces
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
 from fencepost.bench.limits import run_limit_benchmarks
 from fencepost.bench.machine import describe_machine
@@ -35,6 +37,7 @@ from fencepost.bench.plan import (
     BenchmarkName,
     BenchmarkPlan,
 )
+from fencepost.bench.publishing import measure_publishing
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import PublishBenchmarkResults, cpu_multiples
@@ -48,6 +51,7 @@ DRAINS = {
     "drain": ("--transport=native",),
     "one-endpoint": ("--transport=native", "--subscriptions=1"),
 }
+LABELLED_PARTS = ("publish", "bulk")  # whose figures are named by their labels
 PARTS = (
     "transaction",
     "overload",
@@ -57,6 +61,7 @@ PARTS = (
     "published",
     "steady",
     *API_BENCHMARKS,
+    *LABELLED_PARTS,
 )
 OUTAGES = {f"outage-{scenario}": scenario for scenario in outage.FIGURE_LABELS}  # only on request
 ROWS = (
@@ -130,6 +135,9 @@ ROWS = (
     ("steady", "p50", "Wait for a worker at {rate:g} events/s, p50 ms"),
     ("steady", "p99", "Wait for a worker at {rate:g} events/s, p99 ms"),
     ("http", "rate", "One event per HTTP call, published and delivered, per s"),
+    ("http-20", "rate", "… under a limit of 20 connections, per s"),
+    ("http-20", "cpu", "… CPU seconds per 1,000"),
+    ("http-20", "multiple", "… as a multiple of the CPU under a limit of 100"),
     ("unsubscribed", "rate", "One event per HTTP call, no subscriber, per s"),
     ("latency", "p50", "HTTP call to receiver at {rate:g} events/s, p50 ms"),
     ("latency", "p99", "HTTP call to receiver at {rate:g} events/s, p99 ms"),
@@ -181,15 +189,14 @@ def publish_by_http(python: str, part: BenchmarkName, args: argparse.Namespace) 
         temporary_database(plan, say=log, python=python) as db,
         running_receivers(plan, db.folder) as receivers,
     ):
-        results = (
-            run_api_benchmarks(db, plan, receivers) | run_tenant_traffic_benchmarks(db, plan)
-        )[part]
+        runs = run_api_benchmarks(db, plan, receivers) | run_tenant_traffic_benchmarks(db, plan)
         db.run_fencepost_cli("verify", "--all")
-    return figures_of(results)
+    multiple = cpu_multiples(runs).get(part)
+    return figures_of(runs[part]) | ({"multiple": multiple} if multiple else {})
 
 
-def send_under_limits(python: str, args: argparse.Namespace) -> Figures:
-    """Empty backlogs with and without limits, and verify the data."""
+def run_on_receivers(part: str, python: str, args: argparse.Namespace) -> Figures:
+    """Run ``limits``, ``publish`` or ``bulk``, and verify the data."""
     plan = BenchmarkPlan(
         parts=LIMIT_BENCHMARKS,
         workers=args.workers,
@@ -200,9 +207,14 @@ def send_under_limits(python: str, args: argparse.Namespace) -> Figures:
         temporary_database(plan, say=log, python=python) as db,
         running_receivers(plan, db.folder) as receivers,
     ):
-        runs = run_limit_benchmarks(db, plan, receivers)
+        if part == "limits":
+            found = figures_of_runs(run_limit_benchmarks(db, plan, receivers), "")
+        elif part == "bulk":
+            found = measure_bulk_interfaces(db, plan, receivers)
+        else:
+            found = measure_publishing(db, plan)
         db.run_fencepost_cli("verify", "--all")
-    return figures_of_runs(runs, "")
+    return found
 
 
 def publish_in_transactions(python: str, args: argparse.Namespace) -> Figures:
@@ -304,9 +316,9 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
             step=args.step,
         )
         return outage.measure_outage(OUTAGES[part], plan, say=log, python=python)
-    runs = {
+    runs: dict[str, Callable[[str, argparse.Namespace], Figures]] = {
         "transaction": publish_in_transactions,
-        "limits": send_under_limits,
+        **dict.fromkeys(("limits", *LABELLED_PARTS), partial(run_on_receivers, part)),
         "overload": overload,
         "relay": relay,
         "lifetime": run_lifetime,
@@ -358,7 +370,12 @@ def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
             for name, value in found.items():
                 values[side, part, name].append(value)
     print("| | Baseline | This version | Ratio |\n|---|---|---|---|")
-    for part, name, label in ROWS:
+    labelled = {
+        (part, name, f"{part.capitalize()}: {name}"): None
+        for _, part, name in values
+        if part in LABELLED_PARTS
+    }
+    for part, name, label in (*ROWS, *labelled):
         if part in args.parts:
             row = cells(values["baseline", part, name], values["this", part, name])
             print(f"| {label.format(rate=args.rate)} | {' | '.join(row)} |")

@@ -7,21 +7,25 @@ import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import repeat
 from typing import Any, Final
 
-from psycopg import Connection
+from psycopg import Connection, sql
 
 from fencepost.bench import machine
 from fencepost.bench.caller import ApiCaller
-from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    RunningSubprocesses,
+    running_workers_and_api,
+    table_name,
+)
 from fencepost.bench.plan import (
     API_BENCHMARKS,
     DEFAULT_EVENTS_PER_SECOND,
     HEALTHY_SUBSCRIPTION_PREFIX,
     WARM_UP_FRACTION,
-    BenchmarkName,
     BenchmarkPlan,
 )
 from fencepost.bench.receivers import (
@@ -41,11 +45,20 @@ def run_api_benchmarks(
     db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers
 ) -> dict[str, PublishBenchmarkResults]:
     """Run the plan's HTTP parts. No worker may be running."""
-    parts = [part for part in API_BENCHMARKS if part in plan.parts]
-    if not parts:
-        return {}
+    parts = [part for part in API_BENCHMARKS if part in plan.parts and part != "http-20"]
+    results = _run_on_new_programs(db, plan, receivers, parts) if parts else {}
+    if "http-20" in plan.parts:
+        for limit in ("100", "20"):
+            limited = replace(db, environ={**db.environ, "FENCEPOST_CONNECTION_LIMIT": limit})
+            results |= _run_on_new_programs(limited, plan, receivers, [f"http-{limit}"])
+    return results
+
+
+def _run_on_new_programs(
+    db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers, parts: Sequence[str]
+) -> dict[str, PublishBenchmarkResults]:
     port = find_unused_port()
-    token = db.run_fencepost_cli("token", "add", "bench", "--role", "admin")
+    token = db.run_fencepost_cli("token", "add", parts[0], "--role", "admin")
     with (
         running_workers_and_api(db, plan.workers, port) as programs,
         closing(ApiCaller(port, token)) as caller,
@@ -53,10 +66,10 @@ def run_api_benchmarks(
     ):
         programs.wait_until("the API to start", lambda: is_listening(port))
         tenant = {"tenant": "bench"} if plan.has_tenant else {}
-        for name, url in (
-            ("http", receivers.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)),
-            ("latency", f"http://127.0.0.1:{caller.port}/"),
-        ):
+        for name in sorted(set(parts) - {"unsubscribed"}):
+            url = receivers.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)
+            if name == "latency":
+                url = f"http://127.0.0.1:{caller.port}/"
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
             caller.post_and_wait("subscriptions", json.dumps(fields).encode())
         run = _ApiBenchmark(plan, receivers, programs, caller, conn)
@@ -71,7 +84,7 @@ class _ApiBenchmark:
     caller: ApiCaller
     conn: Connection[Any]
 
-    def warm_up_and_measure(self, part: BenchmarkName) -> PublishBenchmarkResults:
+    def warm_up_and_measure(self, part: str) -> PublishBenchmarkResults:
         """Warm up, measure, and check that the database has every event and outcome."""
         warm_up, _ = self._publish_and_await_workers(
             part, self.plan.seconds * WARM_UP_FRACTION, start=0
@@ -106,7 +119,7 @@ class _ApiBenchmark:
         )
 
     def _publish_and_await_workers(
-        self, part: BenchmarkName, seconds: float, *, start: int
+        self, part: str, seconds: float, *, start: int
     ) -> tuple[int, Sequence[float]]:
         """Publish and wait for the workers. Return the number of events, and any latencies."""
         plan = self.plan
@@ -121,10 +134,11 @@ class _ApiBenchmark:
         arrivals = WebhookCounter(self.to)
         calls = repeat(self.caller.build_request(path, plan.event_payload(0)))
         count = self.caller.call_at_full_speed(calls, seconds, connections=plan.connections)
-        if part == "http":
+        if part != "unsubscribed":
             self._wait_until(f"{count} webhooks", lambda: arrivals() >= count)
         else:
-            query = _SQL.find_event_in_outbox
+            outbox = table_name(self.conn, "webhook_tenant_outbox", former="webhook_outboxes")
+            query = sql.SQL(_SQL.find_event_in_outbox).format(outbox=outbox)
             self._wait_until("the fan-out", lambda: self.conn.execute(query).fetchone() is None)
         return count, ()
 

@@ -12,7 +12,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count
 from multiprocessing.connection import Connection as Pipe
@@ -50,6 +50,7 @@ class SimulatedAppConnection:
 
     conn: psycopg.Connection[Any]
     place: int  # this connection's index among the simulated application's connections
+    url: str
     clients: int
     tenants: list[str]
     payloads: list[str]
@@ -58,37 +59,40 @@ class SimulatedAppConnection:
 
     def run_timed_transactions(self, order: dict[str, Any]) -> dict[int, float]:
         """Run this client's share of a round. Return the seconds from BEGIN to COMMIT by event."""
-        payloads = order.get("payloads", self.payloads)
         before_commit = {}
         for number in self._paced_event_numbers(order):
-            data = payloads[number % len(payloads)]
-            began = time.monotonic()
-            tenant = self.tenants[number * 7919 % len(self.tenants)]
-            key = _make_key(self.keys)
-            self._execute_sql("BEGIN")
-            self._execute_sql(_INSERT_INVOICE_SQL, tenant, str(number))
-            if order["way"] == "python":
-                invoice = {"n": number, "at": round(began, 6), "data": _parse_once(data)}
-                refs = {"invoice": str(number)}
-                publish(
-                    self.conn,
-                    self.event_type,
-                    invoice,
-                    idempotency_key=key,
-                    tenant=tenant,
-                    refs=refs,
-                )
-            elif statement := _PUBLISH_SQL_BY_METHOD.get(order["way"]):
-                # The receivers look for "n" and "at", which stay first even in jsonb.
-                body = f'{{"n": {number}, "at": {began:.6f}, "data": {data}}}'
-                self._execute_sql(
-                    statement, self.event_type, body, key, tenant, f'{{"invoice": "{number}"}}'
-                )
-            before_commit[number] = time.monotonic() - began
-            self._execute_sql("COMMIT")
+            if order.get("reconnects"):
+                with _connect(self.url) as conn:
+                    before_commit[number] = replace(self, conn=conn).commit(number, order)
+            else:
+                before_commit[number] = self.commit(number, order)
         if order.get("reports_wal"):
             self._execute_sql("SELECT pg_stat_force_next_flush()")
         return before_commit
+
+    def commit(self, number: int, order: dict[str, Any]) -> float:
+        """Commit an invoice and its event. Return the seconds from BEGIN to COMMIT."""
+        payloads = order.get("payloads", self.payloads)
+        data = payloads[number % len(payloads)]
+        began = time.monotonic()
+        tenant = self.tenants[number * 7919 % len(self.tenants)]
+        key = None if order.get("is_bare") else _make_key(self.keys)
+        self._execute_sql("BEGIN")
+        self._execute_sql(_INSERT_INVOICE_SQL, tenant, str(number))
+        if order["way"] == "python":
+            invoice = {"n": number, "at": round(began, 6), "data": _parse_once(data)}
+            refs = {"invoice": str(number)} if key else None
+            publish(
+                self.conn, self.event_type, invoice, idempotency_key=key, tenant=tenant, refs=refs
+            )
+        elif statement := _PUBLISH_SQL_BY_METHOD.get(order["way"]):
+            # The receivers look for "n" and "at", which stay first even in jsonb.
+            body = f'{{"n": {number}, "at": {began:.6f}, "data": {data}}}'
+            refs_json = f'{{"invoice": "{number}"}}' if key else None
+            self._execute_sql(statement, self.event_type, body, key, tenant, refs_json)
+        seconds = time.monotonic() - began
+        self._execute_sql("COMMIT")
+        return seconds
 
     def _paced_event_numbers(self, order: dict[str, Any]) -> Iterator[int]:
         """Yield event numbers at their scheduled times, or at full speed until the round ends."""
@@ -105,18 +109,20 @@ class SimulatedAppConnection:
             if time.monotonic() >= order["until"]:
                 return
 
-    def _execute_sql(self, statement: str, *values: str) -> None:
-        result = self.conn.pgconn.exec_params(statement.encode(), [v.encode() for v in values])
+    def _execute_sql(self, statement: str, *values: str | None) -> None:
+        params = [None if value is None else value.encode() for value in values]
+        result = self.conn.pgconn.exec_params(statement.encode(), params)
         if result.status == ExecStatus.FATAL_ERROR:
             raise psycopg.errors.error_from_result(result)
 
 
-def _run_database_client(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
+def _connect(url: str) -> psycopg.Connection[Any]:
     name = "fencepost bench application"
-    url = config.pop("url")
-    with psycopg.connect(
-        url, autocommit=True, application_name=name, client_encoding="UTF8"
-    ) as conn:
+    return psycopg.connect(url, autocommit=True, application_name=name, client_encoding="UTF8")
+
+
+def _run_database_client(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
+    with _connect(config["url"]) as conn:
         client = SimulatedAppConnection(conn, index, **config)
         while order := pipe.recv():
             pipe.send(client.run_timed_transactions(order))

@@ -69,6 +69,12 @@ class BenchmarkDatabase:
         return conn
 
 
+def table_name(conn: Connection[Any], name: str, *, former: str) -> sql.Identifier:
+    """Return a table's name in the release that is measured."""
+    ((found,),) = conn.execute(_SQL.read_table_name, {"name": name, "former": former})
+    return sql.Identifier(found)
+
+
 @contextmanager
 def temporary_database(
     plan: BenchmarkPlan, *, say: Callable[[str], None], python: str = sys.executable

@@ -100,7 +100,7 @@ def lifetime_run(
         url = db.environ["FENCEPOST_DATABASE_URL"]
         admin = enter(connect_without_role(db.admin_url))
         if is_transaction_pooled(admin):
-            raise SettingsError("--part lifetime measures sessions; connect without the pooler")
+            raise SettingsError("this part measures sessions; connect without the pooler")
         conn = enter(db.connect("owner"))
         vacuumer = enter(db.connect("owner"))
         vacuumer.execute("SET application_name = 'fencepost bench vacuum'")

@@ -42,7 +42,7 @@ def run_limit_benchmarks(
             subscribe_tenants(db, {part: receivers.endpoint_url(part)}, **_OPTIONS_BY_PART[part])
             # The pause keeps the fan-out's CPU apart, and later a backlog that is left over.
             db.run_fencepost_cli("tenant", "pause", part)
-            _add_backlog(conn, plan, part, workers)
+            add_backlog(conn, plan, part, workers)
             arrivals = WebhookCounter(receivers)
             before = cpu_seconds_by_program(conn, workers, {})
             db.run_fencepost_cli("tenant", "resume", part)
@@ -60,9 +60,10 @@ def run_limit_benchmarks(
     return results
 
 
-def _add_backlog(
+def add_backlog(
     conn: Connection[Any], plan: BenchmarkPlan, tenant: str, workers: RunningSubprocesses
 ) -> None:
+    """Publish the plan's number of events for a tenant, and wait for their fan-out."""
     for numbers in batched(range(plan.deliveries), _EVENTS_PER_BATCH, strict=False):
         payloads = [plan.event_payload(number) for number in numbers]
         conn.execute(_SQL.publish_payloads, {"tenant": tenant, "payloads": payloads})

@@ -13,6 +13,7 @@ from psycopg.rows import dict_row
 
 from fencepost.bench import load, machine, results
 from fencepost.bench.api import run_api_benchmarks
+from fencepost.bench.bulk import measure_bulk_interfaces
 from fencepost.bench.database import (
     BenchmarkDatabase,
     RunningSubprocesses,
@@ -23,6 +24,7 @@ from fencepost.bench.limits import run_limit_benchmarks
 from fencepost.bench.load import running_producer
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.plan import DEFAULT_BENCHMARKS, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
+from fencepost.bench.publishing import measure_publishing
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter, running_receivers
 from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import (
@@ -91,12 +93,18 @@ def _run_parts(
         if "relay" in plan.parts:
             commit_results, relayed = run_relay_benchmark(db, plan)
             call_results |= commit_results
+        labelled = {}
+        if "bulk" in plan.parts:
+            labelled["bulk"] = measure_bulk_interfaces(db, plan, receivers)
         producers = None
-        # The "transaction" benchmark runs last, because it leaves events in the outbox.
+        # These run last, because they leave events in the outbox.
         if "transaction" in plan.parts:
             commit_results, producers = measure_transactional_publish(db, plan)
             call_results |= commit_results
+        if "publish" in plan.parts:
+            labelled["publish"] = measure_publishing(db, plan)
         return BenchmarkResults(
+            labelled=labelled,
             plan=plan,
             drained=drained,
             published_to_delivered_per_second=published,

@@ -13,10 +13,10 @@ _GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
 BenchmarkName = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
     "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
-    "ordered", "limited", "outage", "lifetime",
+    "ordered", "limited", "http-20", "publish", "bulk", "outage", "lifetime", "ceilings",
 ]  # fmt: skip
 DEFAULT_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("drain", "published", "steady")
-API_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("latency", "http", "unsubscribed")
+API_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("latency", "http", "unsubscribed", "http-20")
 LIMIT_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("ordered", "limited")
 TENANT_TRAFFIC_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = (
     "https",
@@ -30,20 +30,23 @@ CUSTOMER_SERVER_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = (
     "transaction",
     "relay",
 )
+LIFETIME_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("lifetime", "ceilings")
 ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
     *DEFAULT_BENCHMARKS,
     "one-endpoint",
     *LIMIT_BENCHMARKS,
     *API_BENCHMARKS,
     *CUSTOMER_SERVER_BENCHMARKS,
+    "publish",
+    "bulk",
     "outage",
-    "lifetime",
+    *LIFETIME_BENCHMARKS,
 )
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 # The number of deliveries that each HTTP transport sends in about ten seconds.
 _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000}
 _LIFETIME_EVENTS: Final = 10_000
-_LIMITED_DELIVERIES: Final = 10_000
+_BACKLOG_DELIVERIES: Final = 10_000
 _OUTAGE_EVENTS: Final = 20_000
 OUTAGE_SECONDS: Final = 60.0
 WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
@@ -83,12 +86,12 @@ class BenchmarkPlan:
     @property
     def default_deliveries(self) -> int:
         """The size of a run of these parts, for a user who chooses none."""
-        if "lifetime" in self.parts:
+        if not set(self.parts).isdisjoint(LIFETIME_BENCHMARKS):
             return math.ceil(self.rate * self.seconds) if self.rate else _LIFETIME_EVENTS
         if "outage" in self.parts:
             return _OUTAGE_EVENTS
-        if set(self.parts).issubset(LIMIT_BENCHMARKS):
-            return _LIMITED_DELIVERIES
+        if set(self.parts).intersection({*LIMIT_BENCHMARKS, "bulk"}):
+            return _BACKLOG_DELIVERIES
         return _DELIVERY_COUNT_BY_TRANSPORT[self.transport]
 
     @property

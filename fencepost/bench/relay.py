@@ -42,7 +42,7 @@ def run_relay_benchmark(
 ) -> tuple[dict[str, PublishBenchmarkResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
     with (
-        _running_source_database(db) as (url, source),
+        running_source_database(db) as (url, source),
         running_customer_servers(db, plan, "relay") as servers,
         db.connect("owner") as conn,
     ):
@@ -80,7 +80,7 @@ def run_relay_benchmark(
 
 
 @contextmanager
-def _running_source_database(db: BenchmarkDatabase) -> Iterator[tuple[str, Connection[Any]]]:
+def running_source_database(db: BenchmarkDatabase) -> Iterator[tuple[str, Connection[Any]]]:
     """Start the application's server, and yield its URL and a superuser's connection."""
     with EmbeddedServer(db.folder / "source", configuration={"max_connections": "400"}) as server:
         preallocate_wal(server.superuser_url())

@@ -67,7 +67,7 @@ class PublishBenchmarkResults:
     wal_kb: float | None = None  # WAL written per event, including the application's own row
 
 
-BASELINE_BY_PART: Final = {"ordered": "unlimited", "limited": "unlimited"}
+BASELINE_BY_PART: Final = {"ordered": "unlimited", "limited": "unlimited", "http-20": "http-100"}
 """The parts whose CPU is also given as a multiple of another's."""
 
 
@@ -156,6 +156,7 @@ class BenchmarkResults:
     producers: PublishMethodResults | None = None
     relayed: RelayResults | None = None
     overload: OverloadResults | None = None
+    labelled: Mapping[str, Mapping[str, float]]  # the figures of ``bulk`` and ``publish``
     worker_rss_mb: float | None  # the peak RSS of the largest worker
     receiver: str
     receiver_per_second: float  # the receiver's own request rate, measured without Fencepost
@@ -207,6 +208,7 @@ class BenchmarkResults:
             "producers": self.producers and asdict(self.producers),
             "relay": self.relayed and asdict(self.relayed),
             "overload": self.overload and asdict(self.overload),
+            **self.labelled,
             "receiver": self.receiver,
             "receiver_is_limit": self.is_limited_by_receiver,
             "invariants": {name: list(map(str, rows)) for name, rows in self.broken.items()},

@@ -41,6 +41,7 @@ _STAGE_BY_PURPOSE: Final = {
 _STAGE_BY_TABLE: Final = {
     "webhook_events": "publishing",
     "webhook_idempotency_keys": "publishing",
+    "webhook_tenant_idempotency_keys": "publishing",  # of the baseline, 0.8.0
     "webhook_payloads": "fan-out",
     "webhook_references": "fan-out",
     "webhook_hashed_references": "fan-out",
@@ -68,6 +69,15 @@ def read_counters(conn: Connection[Any], worker: LaunchedWorker) -> dict[str, By
     if conn.info.server_version >= _VERSION_WITH_SESSION_WAL:
         wal_kb = _by_stage(conn.execute(_SQL.read_session_wal).fetchall(), wal_kb["total"])
     return {"postgres_cpu_ms": postgres_ms, "worker_cpu_ms": worker_ms, "wal_kb": wal_kb}
+
+
+def read_cpu_seconds_of(word: str, worker: LaunchedWorker, *servers: Connection[Any]) -> float:
+    """Return the CPU so far of the threads and the sessions that have a word in their name."""
+    amounts = list(worker.ask({"do": "read_cpu"}).items())
+    for conn in servers:
+        sessions = conn.execute(_SQL.list_sessions)
+        amounts += [(name, machine.process_cpu_seconds(pid)) for name, pid in sessions]
+    return float(sum(seconds for name, seconds in amounts if word in name))
 
 
 def read_disk_kb(conn: Connection[Any]) -> ByStage:

@@ -28,6 +28,7 @@ from fencepost.bench.database import (
     RunningSubprocesses,
     SubprocessFailedError,
     running_workers,
+    table_name,
 )
 from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.plan import DEFAULT_EVENTS_PER_SECOND, WARM_UP_FRACTION, BenchmarkPlan
@@ -83,11 +84,12 @@ def prepare_database(conn: Connection[Any], plan: BenchmarkPlan, tenants: Sequen
     conn.execute(_SQL.create_application_tables)
     producer = sql.Identifier(roles_of(conn).producer)
     conn.execute(sql.SQL(_SQL.grant_application_tables).format(producer=producer))
+    keys = table_name(conn, "webhook_idempotency_keys", former="webhook_tenant_idempotency_keys")
     newest = max(0, plan.aged - _EVENTS_IN_HALF_A_BUCKET)
     for first, end in pairwise([*range(0, newest, _PREFILL_EVENTS_PER_BATCH), newest, plan.aged]):
         if first < end:
             batch = {"first": first, "last": end - 1, "tenants": tenants, "keys": plan.keys}
-            conn.execute(_SQL.add_old_events, batch)
+            conn.execute(sql.SQL(_SQL.add_old_events).format(keys=keys), batch)
             conn.execute(_SQL.arrange_ref_buckets)
     if plan.aged:
         run_on_tables(conn, _SQL.vacuum_old_events)
@@ -138,10 +140,10 @@ class SimulatedAppProcess:
         return committed
 
     def commit_at_full_speed(
-        self, way: PublishMethod, seconds: float, *, clients: int = _DATABASE_CLIENT_COUNT
+        self, way: PublishMethod, seconds: float, **order: object
     ) -> dict[int, float]:
         """Run ``run_timed_transactions`` at full speed for ``seconds``, and return its result."""
-        return self.run_timed_transactions(way, until=time.monotonic() + seconds, clients=clients)
+        return self.run_timed_transactions(way, until=time.monotonic() + seconds, **order)
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """``fencepost bench``: options and report. The measuring is done in ``fencepost.bench``."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from fencepost.bench import lifetime, outage
+from fencepost.bench import ceilings, lifetime, outage
 from fencepost.bench.machine import describe_machine, software_versions
 from fencepost.bench.measure import run_benchmark
 from fencepost.bench.payloads import PayloadFileError, read_payloads
@@ -19,6 +19,7 @@ from fencepost.bench.plan import (
     API_BENCHMARKS,
     CUSTOMER_SERVER_BENCHMARKS,
     DEFAULT_BENCHMARKS,
+    LIFETIME_BENCHMARKS,
     OUTAGE_SECONDS,
     BenchmarkPlan,
 )
@@ -79,9 +80,9 @@ _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
     "--deliveries",
     type=click.IntRange(1),
     help="Deliveries in the backlogs of `drain`, `overload` and `relay`; `published` uses half as"
-    " many. Default: about ten seconds of work, 10,000 in `ordered` and `limited`,"
+    " many. Default: about ten seconds of work, 10,000 in `ordered`, `limited` and `bulk`,"
     " and 20,000 events in `outage`."
-    " In `lifetime`, the events of a round: 10,000, or --rate times --seconds.",
+    " In `lifetime` and `ceilings`, the events of a round: 10,000, or --rate times --seconds.",
 )
 @click.option(
     "--seconds",
@@ -121,8 +122,8 @@ _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
 @click.option(
     "--payloads",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File of payloads for `lifetime`, plain or gzipped. Each line is a JSON payload, or an"
-    " object with `event_type` and `payload`. The first 16 MB are used.",
+    help="File of payloads for `lifetime` and `ceilings`, plain or gzipped. Each line is a JSON"
+    " payload, or an object with `event_type` and `payload`. The first 16 MB are used.",
 )
 @click.option(
     "--keys",
@@ -204,9 +205,16 @@ def bench_command(
 
     More parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
     to none, and `latency` at a fixed rate, timing each event from the call to the receiver.
+    `http-20` is `http` under a limit of 20 connections, beside one of 100.
+
+    `publish` gives PostgreSQL's CPU for a transaction: with and without a key and a reference, and
+    on a used and a new connection. `bulk` times the CSV export, `apply` and the Python client.
 
     `lifetime` runs alone. It publishes as `transaction` does by SQL, while one worker delivers
     and expires as many events. It reports CPU, WAL and disk per event for each stage.
+
+    `ceilings` runs alone. It reports the CPU per event of each step that only one worker at a time
+    can run, and the events a second that one core allows it.
 
     `outage` runs alone, for several minutes a scenario. In `dead` an endpoint is down for three
     days of a moved clock, in `not-found` it answers 404 for as long, and in `back` it returns after
@@ -225,7 +233,9 @@ def bench_command(
     _check_option_conflicts(plan)
     plan = replace(plan, deliveries=deliveries or plan.default_deliveries)
     if "lifetime" in plan.parts:
-        _run_lifetime(plan, payloads, as_json=as_json)
+        _run_lifetime(plan, _read_payloads(payloads), as_json=as_json)
+    elif "ceilings" in plan.parts:
+        _run_ceilings(plan, _read_payloads(payloads), as_json=as_json)
     elif "outage" in plan.parts:
         _run_outages(plan, scenarios or outage.FIGURE_LABELS, as_json=as_json)
     else:
@@ -262,13 +272,29 @@ def _run_outages(plan: BenchmarkPlan, scenarios: Iterable[str], *, as_json: bool
     )
 
 
-def _run_lifetime(plan: BenchmarkPlan, path: Path | None, *, as_json: bool) -> None:
+def _read_payloads(path: Path | None) -> Sequence[str]:
     try:
         payloads = read_payloads(path) if path else []
     except PayloadFileError as error:
         raise click.UsageError(f"--payloads: {error}") from None
     if payloads:
         print_to_stderr(f"Payloads read: {len(payloads):,}")
+    return payloads
+
+
+def _run_ceilings(plan: BenchmarkPlan, payloads: Sequence[str], *, as_json: bool) -> None:
+    found = ceilings.measure_ceilings(plan, payloads, say=print_to_stderr)
+    if as_json:
+        _print_part_as_json("ceilings", {step: asdict(each) for step, each in found.items()}, plan)
+        return
+    rows = [
+        [step, f"{each.cpu_us:.1f}", f"{each.per_second:,.0f}" if each.per_second else "-"]
+        for step, each in found.items()
+    ]
+    print_table(["one at a time", "CPU per event, microseconds", "ceiling, events/s"], rows)
+
+
+def _run_lifetime(plan: BenchmarkPlan, payloads: Sequence[str], *, as_json: bool) -> None:
     found = lifetime.measure_lifetime(plan, payloads, say=print_to_stderr)
     if not found.has_checkpoints:
         print_to_stderr("This login may not run CHECKPOINT, so these results understate the WAL.")
@@ -318,18 +344,21 @@ def _check_lifetime_options(plan: BenchmarkPlan) -> None:
         raise click.UsageError("--seconds, --rate and --database-delay: must be finite numbers")
     if _is_given("keys") and parts.isdisjoint({"lifetime", "transaction", "relay"}):
         raise click.UsageError("--keys: needs --part lifetime, transaction or relay")
-    if "lifetime" not in parts:
+    if parts.isdisjoint(LIFETIME_BENCHMARKS):
         if _is_given("payloads") or _is_given("database_delay"):
-            raise click.UsageError("--payloads and --database-delay: need --part lifetime")
+            raise click.UsageError(
+                "--payloads and --database-delay: need --part lifetime or ceilings"
+            )
         return
+    name = min(parts.intersection(LIFETIME_BENCHMARKS))
     if len(parts) > 1 or plan.backlog or plan.response or plan.workers > 1:
         raise click.UsageError(
-            "--part lifetime: cannot run with other parts, --backlog, --response or more workers"
+            f"--part {name}: cannot run with other parts, --backlog, --response or more workers"
         )
     if _is_given("payloads") and _is_given("payload"):
         raise click.UsageError("--payloads: cannot run with --payload")
     if _is_given("seconds") and (_is_given("deliveries") or not plan.rate):
-        raise click.UsageError("--part lifetime: give --deliveries, or --seconds with --rate")
+        raise click.UsageError(f"--part {name}: give --deliveries, or --seconds with --rate")
 
 
 def _check_option_conflicts(plan: BenchmarkPlan) -> None:
@@ -361,7 +390,7 @@ def _check_options_fit_benchmarks(plan: BenchmarkPlan) -> None:
         )
     if "outage" not in parts and (_is_given("scenarios") or _is_given("step")):
         raise click.UsageError("--scenario and --step: need --part outage")
-    with_tenants = (*CUSTOMER_SERVER_BENCHMARKS, "outage", "lifetime")
+    with_tenants = (*CUSTOMER_SERVER_BENCHMARKS, "publish", "outage", *LIFETIME_BENCHMARKS)
     if plan.tenants and parts.isdisjoint(with_tenants):
         raise click.UsageError(f"--tenants: needs one of the parts {', '.join(with_tenants)}")
 
@@ -381,6 +410,8 @@ def _print_results(figures: BenchmarkResults) -> None:
         facts |= _format_relay_results(figures.relayed)
     if figures.overload:
         facts |= _format_overload_results(figures.overload)
+    for part, labelled in figures.labelled.items():
+        facts |= {f"{part}, {label}": f"{value:.3g}" for label, value in labelled.items()}
     published = figures.published_to_delivered_per_second
     facts["published and delivered"] = _format_number_with_unit(published, f"events/s{limit_note}")
     if steady := figures.steady:

@@ -76,7 +76,7 @@ SELECT w.p[1] AS wait_p50, w.p[2] AS wait_p95, w.p[3] AS wait_p99, w.i[1] AS ing
 SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED' ORDER BY id OFFSET %(place)s LIMIT 1;
 
 -- name: find_event_in_outbox
-SELECT id FROM webhook_tenant_outbox LIMIT 1;
+SELECT id FROM {outbox} LIMIT 1;
 
 -- name: count_published_and_delivered
 -- The lower bound on the id skips the old events that add_old_events inserted.
@@ -85,9 +85,9 @@ SELECT (SELECT count(*) FROM webhook_events
        (SELECT count(*) FROM webhook_deliveries WHERE event_type = %(event_type)s AND current_state = 'DELIVERED');
 
 -- name: create_application_tables
-CREATE TABLE invoices (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-                       customer text, number bigint, amount integer);
-CREATE TABLE outbox (
+CREATE TABLE IF NOT EXISTS invoices (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, number bigint, amount integer);
+CREATE TABLE IF NOT EXISTS outbox (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_type text,
     payload jsonb, key text UNIQUE, tenant text, refs jsonb,
     created_at timestamptz DEFAULT now());
@@ -114,7 +114,7 @@ events AS (
 keys AS (
     -- Store the idempotency keys without a MAC of the event, like newly published keys.
     -- With longer rows, every index page would be left with room for one new key, which would skew the benchmark.
-    INSERT INTO webhook_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
+    INSERT INTO {keys} (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
 INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
@@ -256,3 +256,48 @@ VACUUM (PARALLEL 0, TRUNCATE false) {tables};
 
 -- name: analyze_tables
 ANALYZE {tables};
+
+-- name: has_incident
+SELECT EXISTS (SELECT FROM webhook_incidents);
+
+-- name: rewind_statistics
+-- The scans for event types follow an hour behind at most. With shorter lags, each of them reads all events.
+UPDATE webhook_rollup_progress SET upto = 0, pending = '{}', outcomes_upto = 0, outcomes_pending = '{}';
+UPDATE webhook_type_passes SET last_id = '00000000-0000-0000-0000-000000000000', lag = lag / 1000000;
+
+-- name: rewind_incidents
+UPDATE webhook_incident_progress SET upto = 0, pending = '{}';
+
+-- name: age_ref_buckets
+-- The fewest new buckets after which the first 256 are merged.
+INSERT INTO webhook_reference_buckets (newest) VALUES (321) ON CONFLICT (is_only_row) DO UPDATE SET newest = 321;
+
+-- name: rewind_retention
+UPDATE webhook_retention SET last_id = DEFAULT, range_ends = DEFAULT, later_starts = DEFAULT;
+
+-- name: finish_retention_range
+SELECT webhook_advance_retention('0', fencepost_now(), %(size)s::int, r.range_ends[1],
+                                 CASE WHEN r.range_ends = '{}' THEN r.last_id END, 0, NULL)
+  FROM webhook_retention r;
+
+-- name: has_retention_ranges
+SELECT range_ends <> '{}' FROM webhook_retention;
+
+-- name: publish_backlog
+SELECT count(webhook_publish_json(
+           'bench.backlog'::text, (%(payloads)s::text[])[1 + n %% cardinality(%(payloads)s::text[])]::jsonb,
+           idempotency_key => gen_random_uuid()::text, tenant => 'busy', refs => jsonb_build_object('invoice', n::text)))
+  FROM generate_series(1, %(rows)s::integer) n;
+
+-- name: has_rows_waiting_in_source
+SELECT EXISTS (SELECT FROM fencepost_outbox WHERE relayed_at IS NULL);
+
+-- name: has_unfinished_deliveries_of_bulk
+SELECT EXISTS (SELECT FROM webhook_deliveries WHERE tenant = 'bulk' AND current_state <> 'DELIVERED');
+
+-- name: analyze_deliveries
+VACUUM (ANALYZE) webhook_deliveries, webhook_events;
+
+-- name: read_table_name
+-- The baseline, 0.8.0, has two outboxes and two tables of keys.
+SELECT coalesce(to_regclass(%(former)s), to_regclass(%(name)s))::text;
