@@ -273,8 +273,9 @@ def force_index_scans(conn: Connection[Any]) -> None:
             "SET enable_seqscan = off; SET enable_bitmapscan = off;"
             " SET plan_cache_mode = force_generic_plan"
         )
-        # Prepare statements early: planning a claim takes 20 ms, and always gives the same plan.
-        conn.prepare_threshold = 1
+        # Prepare statements at once: planning a claim takes 20 ms, and always gives the same plan.
+        # From here on, a call cannot run several statements.
+        conn.prepare_threshold = 0
 
 
 def configure_migration_session(conn: Connection[Any]) -> None:

@@ -234,7 +234,7 @@ def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(ne
     for _ in range(12):
         deliver(conn, make_deliveries(conn, sub))
     cached = conn.execute(
-        "SELECT generic_plans > 0 FROM pg_prepared_statements WHERE statement ~ 'moved AS'"
+        r"SELECT generic_plans >= 12 FROM pg_prepared_statements WHERE statement ~ 'moved\sAS'"
     )
     assert cached.fetchall() == [(True,)] * 3
     make_deliveries(conn, sub, 3000, due="now() + interval '1 day'")
