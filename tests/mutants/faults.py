@@ -110,7 +110,7 @@ FAULTS: Final = [
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
         "migrations/sql/0150_fan_out.sql",
-        "of_tenants + plain < cardinality(positions)",
+        "cardinality(outbox_rows) < cardinality(positions)",
         "false",
         ("tests/worker/sending/fanout/test_between_read_and_write.py",),
     ),
