@@ -123,7 +123,7 @@ def test_unfinished_index_on_a_busy_table_is_reported_and_blocks_no_rebuild(
 ):
     thin_out_trail(db)
     db.execute(
-        "INSERT INTO webhook_idempotency_keys"
+        "INSERT INTO webhook_idempotency_keys (key, event_id)"
         " SELECT n, gen_random_uuid() FROM generate_series(1, 2) n"
     )
     with pytest.raises(psycopg.errors.UniqueViolation):
