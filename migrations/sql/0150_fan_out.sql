@@ -33,6 +33,7 @@ CREATE FUNCTION webhook_fan_out(
 #variable_conflict use_column
 DECLARE
     outbox_rows tid[];   -- their locks keep these true
+    lease_detail CONSTANT jsonb := jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker');
     held_types text[];
     may_defer boolean;
     discarded uuid[];
@@ -142,8 +143,7 @@ BEGIN
                                          'sealed_by', CASE WHEN payloads[m.place] IS NOT NULL THEN 'fan-out'
                                                            WHEN starts_with(m.node, 'outbox of ') THEN 'relay' ELSE 'producer' END), made_at
                UNION ALL
-               SELECT 3, 'LEASED', worker, 1, jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'),
-                      m.leased_at
+               SELECT 3, 'LEASED', worker, 1, lease_detail, m.leased_at
                 WHERE m.leased_at IS NOT NULL) r
     )
     -- A row for each lease, or else one for the count of the deliveries that are due.

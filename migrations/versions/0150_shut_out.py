@@ -1,8 +1,8 @@
 """The last step to 0.9.0: it shuts out earlier workers and dashboards, and drops what they used.
 
-Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, bulk actions, the environment
-and their views, on the view of the rollups' progress, on retention's row, and at the end on the
-outboxes and the idempotency keys, for catalog changes.
+Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, workers, bulk actions, the
+environment and their views, on the view of the rollups' progress, on retention's row, and at the
+end on the outboxes and the idempotency keys, for catalog changes.
 """
 
 from alembic import context

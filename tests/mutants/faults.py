@@ -114,6 +114,41 @@ FAULTS: Final = [
         "false",
         ("tests/worker/sending/fanout/test_between_read_and_write.py",),
     ),
+    *(
+        Fault(what, file, guard, fault, ("tests/worker/sending/fanout/test_buckets.py",))
+        for what, file, guard, fault in (
+            (
+                "two fan-outs of one tenant overlap",
+                "migrations/sql/0150_fan_out.sql",
+                " AND webhook_lock_buckets(buckets)",
+                "",
+            ),
+            (
+                "a barrier does not wait for the fan-out",
+                "migrations/sql/0150_fan_out.sql",
+                "pg_try_advisory_xact_lock_shared(hashtextextended('webhook_fan_out', 0))",
+                "true",
+            ),
+            (
+                "workers divide the buckets despite an ordered subscription for all",
+                "fencepost/store/sending/fanout.sql",
+                "CASE WHEN ({has_ordered_global_subscription}) THEN 0",
+                "CASE WHEN false THEN 0",
+            ),
+            (
+                "a frozen worker keeps its buckets",
+                "fencepost/store/sending/fanout.sql",
+                "o.shares_until > fencepost_now() AND ",
+                "",
+            ),
+            (
+                "a part of a split batch overtakes one that was left out",
+                "worker/sending/fanout.py",
+                'if any(result.outcome != "done" for result in results):',
+                "if False:",
+            ),
+        )
+    ),
     Fault(
         "the fan-out stores hashes under a key that the database has lost",
         "migrations/sql/0121_reference_buckets.sql",

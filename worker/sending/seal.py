@@ -53,9 +53,12 @@ class BatchSealer:
     ) -> tuple[list[tuple[OutboxRow, NewlySealedPayload | None]], RefsIndexUpdate]:
         """Return the rows with their payloads, and their references, as ``fan_out`` takes them."""
         self._load_hash_key(conn, rows)
-        pairs = []
+        pairs: list[tuple[OutboxRow, NewlySealedPayload | None]] = []
         index = RefsIndexUpdate()
         for row in rows:
+            if not _needs_sealing(row):
+                pairs.append((row, None))
+                continue
             ready = self._ready.pop(row.event_id, None)
             payload, refs = ready or self._seal_row(row, thorough=_has_time_for(row, len(rows)))
             pairs.append((row, payload))

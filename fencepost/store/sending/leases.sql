@@ -888,7 +888,7 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
   -- The due time at which the next search for a newly published delivery starts.
   -- A fan-out that is still running can add deliveries that are due before a retry seen here,
   -- so retries from the last five seconds are ignored.
-  -- Fan-outs themselves commit in due-time order.
+  -- One tenant's fan-outs commit in due-time order. At a subscription for all, a delivery that is missed waits its turn.
  CROSS JOIN LATERAL (
        SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
          FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d

@@ -29,7 +29,8 @@ SELECT *
   LEFT JOIN ({subscription_details_query}) s ON true
 
 -- name: list_newly_due_subscriptions
--- Fan-outs commit in the order of their times, so the next call can begin at the newest that this one saw.
+-- The next call can begin at the newest that this one saw.
+-- While workers fan out in parallel it begins earlier, because an older fan-out may have yet to commit.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 made AS MATERIALIZED (
@@ -43,7 +44,11 @@ due AS MATERIALIZED (
      WHERE m.worker_id IS NULL AND m.due_at <= (SELECT now FROM t)
      GROUP BY m.subscription_id
 )
-SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({subscription_details_query}) s ON true
+SELECT *
+  FROM (SELECT least(max(created_at), (SELECT min(t.now) - interval '0.25 seconds' FROM webhook_workers w, t
+                                        WHERE w.shares_until > t.now HAVING count(*) > 1))
+          FROM made) c
+  LEFT JOIN ({subscription_details_query}) s ON true
 
 -- name: subscription_details_query
 -- Leaves out the paused subscriptions of "due". A subscription that has a test or was removed is always listed.

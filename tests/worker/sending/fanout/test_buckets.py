@@ -14,6 +14,7 @@ from fencepost.store.queries import to_raw_cursor_args
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity
+from fencepost.store.sending.shortlist import NewDeliveries
 from fencepost.worker.sending.fanout import POLL_WITHOUT_LISTEN_SECONDS, SHARED_POLL_SECONDS
 from support.factories import make_subscription, refuse
 from support.fan_outs import TENANTS, lock_all_buckets, skip_outbox_ids
@@ -256,6 +257,21 @@ def test_a_silent_workers_buckets_are_taken_over_within_two_seconds(db, simulati
         waits.append(steps[1]())
         simulation.wait(waits[-1])
     assert 0.5 < sum(waits) < 2
+
+
+@pytest.mark.usefixtures("steps")
+def test_the_shortlist_finds_a_fan_out_that_commits_after_a_later_one(db, simulation, connections):
+    first, second = connections
+    for tenant in TENANTS:
+        simulation.subscribe(tenant=tenant)
+    earlier, later = publish(db, ACME), publish(db, INITECH)
+    new_deliveries = NewDeliveries()
+    with first.transaction():
+        write(first, earlier)
+        simulation.wait(0.01)
+        write(second, later)
+        assert [each.tenant for each in new_deliveries.list_due(second)] == [INITECH]
+    assert ACME in [each.tenant for each in new_deliveries.list_due(second)]
 
 
 def test_a_worker_that_loses_its_key_gives_up_its_share(db, simulation, steps):
