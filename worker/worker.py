@@ -135,6 +135,7 @@ class Worker:
             throughput=self._throughput,
             on_taken=self._attempt_log.flush_to_log,
             on_settled=self._on_outcomes_written,
+            settle_and_lease=lambda *batch: self._claim_step.settle_and_lease(*batch),  # noqa: PLW0108 - made below
             clock=monotonic_seconds,
         )
         stalls = ProcessFreezeDetector(monotonic_seconds)

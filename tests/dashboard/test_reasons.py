@@ -248,7 +248,7 @@ def watch(app, records, db_url, environ, keyring):
         settle = OutcomeWriter(
             link, worker_id=WORKER, in_flight=in_flight,
             throughput=RequestRateTracker(time.monotonic),
-            on_taken=int, on_settled=int, clock=clock,
+            on_taken=int, on_settled=int, settle_and_lease=None, clock=clock,
         )  # fmt: skip
         evaluate = partial(
             update_alerts,

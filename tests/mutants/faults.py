@@ -220,6 +220,13 @@ FAULTS: Final = [
         (LEASES,),
     ),
     Fault(
+        "a slot is passed on although the worker has none for others",
+        "worker/sending/in_flight.py",
+        "and has_slots_to_spare",
+        "",
+        ("tests/worker/sending/leases/test_successors.py",),
+    ),
+    Fault(
         "a worker takes any number of suspects",
         "worker/sending/in_flight.py",
         "may_take_suspect=all(until <= now for until in self._suspects.values())",

@@ -37,6 +37,7 @@ _TESTS_BY_SQL_FILE: Final = {
         "tests/worker/outages/test_held_deliveries.py",
     ),
     "settlements.sql": (LEASES, "tests/worker/sending/leases/test_settlements.py", INTERLEAVINGS),
+    "successors.sql": ("tests/worker/sending/leases/test_successors.py",),
     "subscriptions.sql": (
         "tests/subscriptions/test_subscriptions.py",
         "tests/dashboard/views/test_off.py",

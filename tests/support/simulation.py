@@ -55,6 +55,7 @@ STATEMENTS: Final = {
     "claim": "fencepost.worker.sending.claim.claim_due_deliveries",
     "attempt": "fencepost.worker.sending.start.record_attempt_starts",
     "settle": "fencepost.worker.sending.settle.record_lease_outcomes",
+    "successor": "fencepost.worker.sending.claim.record_successes_and_lease_successors",
 }
 """The function to patch for each statement. ``attempt`` runs within the claim step."""
 
@@ -253,10 +254,24 @@ class Simulation:
         if self.has_events_to_fan_out:
             worker.steps["fanout"]()
         worker.steps["claim"]()
+        self._start_leased(worker)
+        return worker
+
+    def _start_leased(self, worker: SteppedWorker) -> None:
         while worker.in_flight.slots_used > len(worker.transport.open):
             for name in ("quick_lane", "slow_lane", "claim", "settle"):
                 worker.steps[name]()
-        return worker
+
+    def finish_requests(
+        self, worker: SteppedWorker, reply: Callable[[OutgoingRequest], AttemptResult]
+    ) -> None:
+        """Answer a worker's requests and those of their successors, and write the outcomes."""
+        while not worker.in_flight.wait_until_no_leases(0):
+            self._start_leased(worker)
+            self.wait(0.002)
+            for lease, (request, _) in list(worker.transport.open.items()):
+                worker.transport.answer(lease, reply(request))
+            worker.steps["settle"]()
 
     def send_all_that_is_due(self, reply: Callable[[OutgoingRequest], AttemptResult]) -> bool:
         """Run the workers in turn until nothing more is sent. Return whether any did work."""
@@ -271,12 +286,8 @@ class Simulation:
             if "replays" in work:
                 self.feed_replays()
             worker = self.start_requests()
-            self.wait(0.002)
-            started = list(worker.transport.open.items())
-            for lease, (request, _) in started:
-                worker.transport.answer(lease, reply(request))
-            while not worker.in_flight.wait_until_no_leases(0):
-                worker.steps["settle"]()
+            started = bool(worker.transport.open)
+            self.finish_requests(worker, reply)
             self.wait(0.002)
             idle_turns = 0 if started or self._due_work() != work else idle_turns + 1
             has_moved |= not idle_turns
@@ -377,6 +388,12 @@ class Simulation:
             self.workers[who].fan_out_without_room()
         elif name == "settle":
             self.answer(0, AttemptResult(200))
+        elif name == "successor":
+            self.publish(2)
+            worker = self.workers[who]
+            self.work(worker)
+            for lease in list(worker.transport.open):
+                worker.transport.answer(lease, AttemptResult(200))
 
     def _meet(self, who: int, name: str, meet: Callable[[Callable[[], Any]], Any]) -> bool:
         worker, statement = self.workers[who], STATEMENTS[name]

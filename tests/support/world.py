@@ -325,6 +325,8 @@ class World(BaseWorld):
                 worker.transport.answer(lease, self._answer(request, status))
         for worker in self.simulation.workers:
             worker.steps["settle"]()
+            if until is None:
+                self.simulation.finish_requests(worker, self._reply)
 
     # Replays
 

@@ -7,7 +7,8 @@ claims that visits all of them once.
 import math
 import random
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -15,6 +16,7 @@ from itertools import islice
 from typing import Any, Final
 from uuid import UUID
 
+import psycopg
 from psycopg import Connection
 
 from fencepost.store.sending.deferrals import defer_on_hold
@@ -30,8 +32,12 @@ from fencepost.store.sending.leases import (
     find_first_live_positions,
     is_any_waiting,
 )
+from fencepost.store.sending.refused_rows import is_server_or_network_error
+from fencepost.store.sending.settlements import LeaseOutcome, is_plain_success
+from fencepost.store.sending.successors import Succession, record_successes_and_lease_successors
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.sending.in_flight import LeaseRegistry
+from fencepost.worker.sending.payloads import MAX_UNBUDGETED_PAYLOAD_BYTES
 from fencepost.worker.sending.shortlist import MAX_GROUP_SIZE, Shortlist
 from fencepost.worker.sending.start import DeliveryStarter
 
@@ -100,6 +106,8 @@ class SubscriptionBacklogTracker:
         self._clock = clock
         self._backlog_ends: dict[UUID, FirstLiveDeliveryPosition] = {}
         self._found_backlog_ends: dict[UUID, FirstLiveDeliveryPosition] = {}
+        self.newly_behind: deque[UUID] = deque()
+        """Any thread may add the subscriptions that it has found to be behind."""
         self._claiming_since: datetime | None = None
         self._could_claim_at = -math.inf
         self._next_search_at = -math.inf
@@ -116,13 +124,19 @@ class SubscriptionBacklogTracker:
         """Record which subscriptions a claim found to be behind."""
         self.record_worker_can_claim()
         self._claiming_since = self._claiming_since or claims.now
-        for id_ in claims.behind:
-            self._backlog_ends.setdefault(id_, FirstLiveDeliveryPosition())
+        self.newly_behind += claims.behind
+
+    def known_starts_of(self, ids: Iterable[UUID]) -> dict[UUID, FirstLiveDeliveryPosition]:
+        """Return what the last search found for these subscriptions. Any thread may ask."""
+        found = self._found_backlog_ends
+        return {id_: found[id_] for id_ in ids if id_ in found}
 
     def find_live_delivery_starts(
         self, conn: Connection[Any]
     ) -> Mapping[UUID, FirstLiveDeliveryPosition]:
         """Return where each backlogged subscription's live deliveries start, searching if due."""
+        while self.newly_behind:
+            self._backlog_ends.setdefault(self.newly_behind.popleft(), FirstLiveDeliveryPosition())
         if self._backlog_ends and self._claiming_since and self._clock() >= self._next_search_at:
             # Search the backlogs of only the first few subscriptions, and move those to the end of
             # the dict, so that each gets its turn.
@@ -145,7 +159,8 @@ class ClaimStep:
 
     The fan-out's thread also leases deliveries through this class. A lock lets only one thread
     lease at a time, so that no slot is given out twice. A claim for failing endpoints reserves
-    slots instead. Deliveries are started outside that lock.
+    slots instead. Deliveries are started outside that lock. The settle step's thread leases
+    successors without it, because they take over slots that were never free.
 
     Args:
         may_claim: returns False while leases might not be renewed or outcomes not be written.
@@ -190,6 +205,7 @@ class ClaimStep:
         self._fairness_lock = threading.Lock()
         self._step_lock = threading.Lock()
         self._fan_out_lock = threading.Lock()
+        self._successor_lock = threading.Lock()
         self._reserved_slots = 0  # by a claim that has let go of the lock
         self._has_claimed_everything = False
         self._pass_hit_limit = False
@@ -266,6 +282,60 @@ class ClaimStep:
             self._starter.start_deliveries(conn, leased, result)
             return result
 
+    def settle_and_lease(
+        self,
+        conn: Connection[Any],
+        outcomes: Sequence[LeaseOutcome],
+        on_written: Callable[[Succession], None],
+    ) -> None:
+        """Write the successes that have kept their slot, and send their successors.
+
+        Afterwards none of the outcomes has a slot. ``on_written`` is called before the sending.
+        """
+        with self._successor_lock:
+            succession = self._lease_successors(conn, outcomes)
+            self._backlogs.newly_behind += succession.behind
+            leased = self._in_flight.pass_on_slots(
+                (outcome.lease for outcome in outcomes),
+                succession,
+                until=self._starter.lease_renewal_deadline,
+            )
+            on_written(succession)
+            if leased:
+                self._starter.start_deliveries(conn, leased, succession)
+
+    def _lease_successors(
+        self, conn: Connection[Any], outcomes: Sequence[LeaseOutcome]
+    ) -> Succession:
+        successes = {outcome.lease: outcome for outcome in outcomes if is_plain_success(outcome)}
+        ending = self._in_flight.list_slots_to_pass_on(successes)
+        stops_sending = any(outcome.pauses or outcome.removes for outcome in outcomes)
+        if not ending or stops_sending or not self._may_lease_outside_claim():
+            return Succession()
+        tenants = {each.subscription_id: each.tenant for each in ending.values()}
+        try:
+            succession = record_successes_and_lease_successors(
+                conn,
+                [success for lease, success in successes.items() if lease in ending],
+                worker_id=self._worker_id,
+                lease=self._lease,
+                turn=self._rng.randrange(5),
+                live=self._backlogs.known_starts_of(tenants),
+                environment=self._environment,
+                max_bytes=MAX_UNBUDGETED_PAYLOAD_BYTES,
+            )
+        except psycopg.Error as error:
+            if is_server_or_network_error(conn, error):
+                raise
+            return Succession()  # the separate statements find the row that was refused
+        for successor in succession.claimed:
+            successor.tenant = tenants[successor.subscription_id]
+        return succession
+
+    def _may_lease_outside_claim(self) -> bool:
+        is_busy = self._starter.has_interrupted_batch or self._starter.is_stopping()
+        return not is_busy and self._may_claim()
+
     @contextmanager
     def _acquire_claim_lock_fairly(self, timeout: float = -1) -> Iterator[bool]:
         # Queue on a second lock first, because Python's locks are not fair: a busy thread could
@@ -294,11 +364,7 @@ class ClaimStep:
             self._reserved_slots = 0
 
     def _capacity_for_fan_out(self) -> FreeWorkerCapacity:
-        if (
-            self._starter.has_interrupted_batch
-            or self._starter.is_stopping()
-            or not self._may_claim()
-        ):
+        if not self._may_lease_outside_claim():
             return _NO_CAPACITY
         capacity = self._available_capacity(
             2 * MAX_LEASES_PER_FAN_OUT, only_answering=self._shortlist.is_rationing
@@ -445,7 +511,7 @@ class ClaimStep:
 
     def drain_for_shutdown(self) -> float:
         """Finish the current batches without claiming more, then set ``is_finished``."""
-        with self._step_lock, self._fan_out_lock:
+        with self._step_lock, self._fan_out_lock, self._successor_lock:
             self._starter.release_waiting_deliveries(self._db)
         self.is_finished.set()
         return NO_FREE_SLOT_WAIT_SECONDS
@@ -453,7 +519,5 @@ class ClaimStep:
     @property
     def is_drained(self) -> bool:
         """Whether every claimed delivery has been sent or released."""
-        return (
-            not (self._step_lock.locked() or self._fan_out_lock.locked())
-            and self._starter.has_no_waiting_deliveries
-        )
+        locks = self._step_lock, self._fan_out_lock, self._successor_lock
+        return not any(lock.locked() for lock in locks) and self._starter.has_no_waiting_deliveries

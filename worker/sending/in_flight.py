@@ -23,6 +23,7 @@ from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     SubscriptionOrTenantId,
 )
+from fencepost.store.sending.successors import Succession
 from fencepost.store.sending.workers import EndpointSlowdownCause, EndpointSlowdownReport
 from fencepost.worker.sending.shares import (
     HANGING_SLOT_FRACTION,
@@ -72,7 +73,7 @@ class LeasedDelivery:
     """Local time after which the lease is no longer renewed, unless its outcome is known."""
     is_lost: bool = False
     is_settling: bool = False
-    """The outcome is known. The slot is free, but the lease is renewed until it is written."""
+    """The outcome is known. The lease is renewed until it is written."""
     since: float = math.inf
 
 
@@ -123,6 +124,9 @@ class LeaseRegistry:
         self._slowdowns: dict[UUID, _EndpointSlowdownState] = {}
         self._claims_paused_until: dict[UUID, float] = {}
         self._subscriptions_at_limit: set[UUID] = set()
+        # The leases that have an outcome, but keep their slot for a successor until it is written.
+        self._kept_slots: set[Lease] = set()
+        self._has_tenants = False
         self.has_eased = False
         """Whether a slot was freed for a subscription that a claim found at its limit."""
         self._lock = threading.Lock()
@@ -239,6 +243,7 @@ class LeaseRegistry:
         """Register a claim's leases, and record which subscriptions and tenants hit which limit."""
         leased = self.register_claim(claims, until=until)
         with self._lock:
+            self._has_tenants = claims.has_tenants
             cutoff = claims.now - DELIVERY_WAIT_REASON_TTL
             self._wait_reasons = {
                 id_: wait for id_, wait in self._wait_reasons.items() if wait[1] > cutoff
@@ -270,8 +275,7 @@ class LeaseRegistry:
         reissue a token; if its first request is still open, the duplicate lease is left to expire.
         """
         with self._lock:
-            leased = [claimed for claimed in claims.claimed if claimed.lease not in self._leases]
-            self._register_leases(leased, claims.behind, until)
+            leased = self._register_leases(claims.claimed, claims.behind, until)
             if self._open_requests >= self.concurrency - self._spare_slots:
                 self._slots_full_at = claims.now
             return leased
@@ -344,6 +348,58 @@ class LeaseRegistry:
                 leased.is_settling = True
                 self._decrement_open_requests(leased.claimed)
             return leased.is_lost
+
+    def keep_slot_for_successor(self, lease: Lease) -> bool:
+        """Keep a success's slot if its subscription waits for it at a limit. Return whether so."""
+        if not self._limit_hit_until:
+            return False
+        with self._lock:
+            leased = self._leases[lease]
+            if leased.is_settling or leased.is_lost or not self._may_pass_on_slot(leased.claimed):
+                return False
+            leased.is_settling = True
+            self._kept_slots.add(lease)
+            return True
+
+    @property
+    def has_kept_slots(self) -> bool:
+        """Whether any outcome that is not written yet has kept its slot."""
+        return bool(self._kept_slots)
+
+    def list_slots_to_pass_on(self, leases: Iterable[Lease]) -> dict[Lease, ClaimedDelivery]:
+        """Return those of these leases that have kept a slot, and may still pass it on."""
+        with self._lock:
+            kept = (self._leases[lease].claimed for lease in self._kept_slots.intersection(leases))
+            return {each.lease: each for each in kept if self._may_pass_on_slot(each)}
+
+    def pass_on_slots(
+        self, leases: Iterable[Lease], successors: Succession, *, until: float
+    ) -> Sequence[ClaimedDelivery]:
+        """Free the slots that these leases have kept, and then do as ``register_claim`` does."""
+        with self._lock:
+            for lease in self._kept_slots.intersection(leases):
+                self._kept_slots.remove(lease)
+                self._decrement_open_requests(self._leases[lease].claimed)
+            return self._register_leases(successors.claimed, successors.behind, until)
+
+    def _may_pass_on_slot(self, claimed: ClaimedDelivery) -> bool:
+        """Return whether a limit is in the way, and a claim would have room for one more.
+
+        So nobody waits for a slot that is passed on: when slots run short, claims divide them.
+        """
+        id_, tenant = claimed.subscription_id, claimed.tenant
+        if id_ not in self._limit_hit_until and tenant not in self._limit_hit_until:
+            return False
+        of_tenant = self._requests_by_tenant[tenant] if tenant else self._tenantless_request_count
+        has_slots_to_spare = self._open_requests < self.concurrency - self._spare_slots and (
+            not self._has_tenants or self._free_slots_for_tenant(of_tenant) > 0
+        )
+        return (
+            not claimed.is_test
+            and id_ not in self._claims_paused_until
+            and self._requests_by_subscription[id_] <= self._shares.share_of_subscription(id_)
+            and has_slots_to_spare
+        )
 
     def is_too_busy_for_claim(self, subscription_id: UUID) -> bool:
         """Return whether a subscription has so many open requests that a claim would skip it."""
@@ -466,8 +522,9 @@ class LeaseRegistry:
             return self._lease_removed.wait_for(lambda: not self._leases, timeout)
 
     def _register_leases(
-        self, leased: Sequence[ClaimedDelivery], behind: frozenset[UUID], until: float
-    ) -> None:
+        self, claims: Sequence[ClaimedDelivery], behind: Collection[UUID], until: float
+    ) -> list[ClaimedDelivery]:
+        leased = [claimed for claimed in claims if claimed.lease not in self._leases]
         now = self._clock()
         for claimed in leased:
             self._leases[claimed.lease] = LeasedDelivery(claimed, until, since=now)
@@ -490,6 +547,7 @@ class LeaseRegistry:
                 id_, self._requests_by_subscription[id_], now, is_behind=id_ in behind
             )
         self._open_requests += len(leased)
+        return leased
 
     @property
     def _is_crowded(self) -> bool:

@@ -223,7 +223,10 @@ class DeliverySender:
 
     def _on_attempt_result(self, sent: SentAttemptContext, reply: AttemptResult) -> None:
         hooks.run_hook("answered", sent)
-        was_lost = self._in_flight.free_slot_of_lease(sent.prepared.claimed.lease)
+        claimed = sent.prepared.claimed
+        is_accepted = reply.status in SUCCESS_STATUSES
+        keeps_slot = is_accepted and self._in_flight.keep_slot_for_successor(claimed.lease)
+        was_lost = self._in_flight.free_slot_of_lease(claimed.lease)
         try:
             settlement = decide_attempt_outcome(sent, reply, rng=self._rng, was_lost=was_lost)
         except Exception:  # a bug must not leave the delivery leased forever
@@ -241,7 +244,7 @@ class DeliverySender:
             settlement = ours
         self._log_attempt(sent, settlement)
         self._settle(self._attach_sealed_response(sent, reply, settlement))
-        if not self._in_flight.is_too_busy_for_claim(sent.prepared.claimed.subscription_id):
+        if not (keeps_slot or self._in_flight.is_too_busy_for_claim(claimed.subscription_id)):
             self._on_slot_freed()
 
     def _with_minimum_retry_delay(

@@ -30,6 +30,7 @@ from fencepost.store.sending.settlements import (
     record_lease_outcomes,
     record_missing_encryption_keys,
 )
+from fencepost.store.sending.successors import Succession
 from fencepost.worker import hooks, metrics
 from fencepost.worker.jobs import describe_error
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -66,6 +67,11 @@ LONG_DELAY = timedelta(seconds=5)
 """A retry this far ahead needs no hurry: the regular polls of claims find it in time."""
 
 
+type SettleAndLease = Callable[
+    [Connection[Any], Sequence[LeaseOutcome], Callable[[Succession], None]], None
+]
+
+
 class OutcomeAwaitingWriteRetry(NamedTuple):
     """An outcome that could not be written with the rest of its batch."""
 
@@ -78,7 +84,8 @@ class OutcomeWriter:
     """Accepts settlements from any thread and writes them.
 
     ``on_taken`` is called before each batch is written, and ``on_settled`` after it, with True if
-    the batch scheduled a delivery for another try soon.
+    the batch scheduled a delivery for another try soon. It is not called for successes whose slots
+    ``settle_and_lease`` has all passed on, since they leave nothing for a claim to do.
     """
 
     def __init__(
@@ -90,6 +97,7 @@ class OutcomeWriter:
         throughput: RequestRateTracker,
         on_taken: Callable[[], None],
         on_settled: Callable[[bool], None],
+        settle_and_lease: SettleAndLease,
         clock: Callable[[], float],
     ) -> None:
         self._db = db
@@ -98,6 +106,7 @@ class OutcomeWriter:
         self._throughput = throughput
         self._on_taken = on_taken
         self._on_settled = on_settled
+        self._settle_and_lease = settle_and_lease
         self._clock = clock
         self._queue: BatchQueue[LeaseOutcome] = BatchQueue()
         self._batch: Sequence[LeaseOutcome] = ()
@@ -131,7 +140,11 @@ class OutcomeWriter:
             self._on_taken()
         if self._batch:
             try:
-                self._write_outcome_batch(self._batch)
+                if self._in_flight.has_kept_slots:
+                    with self._db.borrow() as conn:
+                        self._settle_and_lease(conn, self._batch, self._note_succession)
+                if self._batch:
+                    self._write_outcome_batch(self._batch)
             except Exception as error:
                 self._last_error = describe_error(error)
                 raise
@@ -183,6 +196,18 @@ class OutcomeWriter:
             and all(outcome.cause is Cause.SUCCEED for outcome in outcomes)
         )
 
+    def _note_succession(self, succession: Succession) -> None:
+        """Take the successes that were written with their successors out of the batch."""
+        if not (ended := succession.ended):
+            return
+        written = [outcome for outcome in self._batch if outcome.lease in ended]
+        self._batch = [outcome for outcome in self._batch if outcome.lease not in ended]
+        self._in_flight.remove_leases(ended)
+        if len(succession.claimed) < len(ended):
+            self._on_settled(False)
+        results = [OutcomeWriteResult(each.delivery_id, each.fencing_token) for each in ended]
+        self._report(written, results)
+
     def _write_outcome_batch(self, batch: Sequence[LeaseOutcome]) -> None:
         with self._db.borrow() as conn:
             # This comes first, so that no ordered subscription's next delivery can start.
@@ -193,20 +218,14 @@ class OutcomeWriter:
             written = (
                 self._defer_unwritten_outcomes(batch, waits) if waits or self._deferred else batch
             )
-            if written:
-                self._note_progress()
             subscription_ids = self._in_flight.remove_leases(outcome.lease for outcome in written)
             self._on_settled(
                 any(each.delay is not None and not _has_long_delay(each) for each in written)
             )
-            self._throughput.record_latencies(
-                ms for outcome in written if (ms := outcome.latency_ms) is not None
-            )
-            self._log_and_count_results(settled)
             self._subscriptions_to_pause |= {
                 row.still_to_pause for row in settled if row.still_to_pause
             }
-            hooks.run_hook("settled", settled)
+            self._report(written, settled)
             if missing_keys := {
                 outcome.lease.delivery_id: outcome.message or ""
                 for outcome in written
@@ -291,7 +310,14 @@ class OutcomeWriter:
         self._in_flight.set_deferred_outcome_count(len(self._deferred))
         return written
 
-    def _log_and_count_results(self, settled: Sequence[OutcomeWriteResult]) -> None:
+    def _report(
+        self, written: Sequence[LeaseOutcome], settled: Sequence[OutcomeWriteResult]
+    ) -> None:
+        if written:
+            self._note_progress()
+        self._throughput.record_latencies(
+            ms for outcome in written if (ms := outcome.latency_ms) is not None
+        )
         metrics.WRITTEN_OUTCOMES_COUNTER.inc(sum(row.settled for row in settled))
         for row in settled:
             if row.fenced:
@@ -299,6 +325,7 @@ class OutcomeWriter:
                 log.warning("delivery.fenced_out delivery=%s", row.id)
             if row.paused:
                 log.warning("subscription.paused reason=410 delivery=%s", row.id)
+        hooks.run_hook("settled", settled)
 
 
 def _has_long_delay(outcome: LeaseOutcome) -> bool:

@@ -20,6 +20,7 @@ from fencepost.store.sending.leases import (
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome
+from fencepost.store.sending.successors import Succession
 from fencepost.worker import hooks, metrics
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 from fencepost.worker.sending.expressions import ExpressionQueue
@@ -75,7 +76,7 @@ class _LeasedDeliveryBatch:
 
 
 class DeliveryStarter:
-    """Starts leased deliveries. The claim's and the fan-out's threads may call it concurrently.
+    """Starts leased deliveries. Several threads may call it concurrently.
 
     Args:
         settle: receives the settlements of deliveries that end without a request.
@@ -142,12 +143,12 @@ class DeliveryStarter:
         self,
         conn: Connection[Any],
         leased: Sequence[ClaimedDelivery],
-        fan_out_result: FanOutResult | None = None,
+        prefetched: FanOutResult | Succession | None = None,
     ) -> None:
         """Prepare and send leased deliveries. After an error, they are kept to be resumed."""
         hooks.run_hook("claimed", leased)
         self._prepare_and_send_batch(
-            conn, _LeasedDeliveryBatch(leased, until=self.lease_renewal_deadline), fan_out_result
+            conn, _LeasedDeliveryBatch(leased, until=self.lease_renewal_deadline), prefetched
         )
 
     def resume_waiting_deliveries(self, db: ReconnectingDbConnection) -> None:
@@ -185,11 +186,11 @@ class DeliveryStarter:
         self,
         conn: Connection[Any],
         batch: _LeasedDeliveryBatch,
-        fan_out_result: FanOutResult | None = None,
+        prefetched: FanOutResult | Succession | None = None,
     ) -> None:
         try:
             if batch.taken:
-                self._prepare_batch(conn, batch, fan_out_result)
+                self._prepare_batch(conn, batch, prefetched)
             self._release_if_endpoint_edited(conn, batch)
             if batch.ready:
                 self._record_attempts_and_send(conn, batch)
@@ -201,7 +202,7 @@ class DeliveryStarter:
         self,
         conn: Connection[Any],
         batch: _LeasedDeliveryBatch,
-        fan_out_result: FanOutResult | None,
+        prefetched: FanOutResult | Succession | None,
     ) -> None:
         claims = batch.taken
         batch.taken = ()
@@ -211,7 +212,7 @@ class DeliveryStarter:
             )
             return
         try:
-            if fan_out_result is None:
+            if prefetched is None:
                 events = {claimed.event_id for claimed in claims}
                 payloads = read_sealed_payloads(
                     conn, events, max_bytes=MAX_UNBUDGETED_PAYLOAD_BYTES
@@ -221,8 +222,8 @@ class DeliveryStarter:
                 endpoints = read_endpoints_by_subscription(conn, subscriptions)
                 self._in_flight.record_round_trip(self._clock() - began)
             else:
-                payloads = fan_out_result.payloads
-                endpoints = self._endpoints.get_endpoints(conn, fan_out_result.endpoint_versions)
+                payloads = prefetched.payloads
+                endpoints = self._endpoints.get_endpoints(conn, prefetched.endpoint_versions)
             with self._prepare_lock:
                 claims = self._payloads.reserve_and_load_payloads(conn, claims, payloads, endpoints)
                 ready, settlements = self._preparer.prepare_deliveries(

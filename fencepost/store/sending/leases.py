@@ -65,7 +65,7 @@ SubscriptionOrTenantId = UUID | str
 INITIAL_CLAIM_CURSOR = UUID(int=0)
 _MAX_UUID = UUID(int=2**128 - 1)
 
-_DELIVERY_OVERDUE_AFTER = timedelta(seconds=1)
+DELIVERY_OVERDUE_AFTER = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
 _MAX_SUBS_PER_TENANT_TURN = 16
@@ -228,7 +228,7 @@ def claim_due_deliveries(
     params = {
         "worker_id": worker_id,
         "lease": lease,
-        "late": _DELIVERY_OVERDUE_AFTER,
+        "late": DELIVERY_OVERDUE_AFTER,
         "skips": _MAX_IDLE_SUBS_SKIPPED,
         "visits": visits,
         "environment": environment,
@@ -387,7 +387,7 @@ def find_first_live_positions(
         "subscriptions": encode_uuid_array(starts),
         "starts": encode_timestamp_array(start.due_at for start in starts.values()),
         "since": since,
-        "late": _DELIVERY_OVERDUE_AFTER,
+        "late": DELIVERY_OVERDUE_AFTER,
         "rows": max(1, _FIRST_LIVE_SCAN_LIMIT // len(starts)),
     }
     rows = conn.execute(_SQL.find_first_live_positions, params)

@@ -241,9 +241,7 @@ SELECT true FROM webhook_deliveries d
 -- The CTEs visited, able and summary each have a cheaper variant for installations without tenants.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-refused AS MATERIALIZED (
-    SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
-),
+{refused_cte},
 {visit_ctes},
 -- Skip paused subscriptions that have no test.
 -- A removed subscription's deliveries are claimed regardless of due time, limits and order,
@@ -279,8 +277,8 @@ visitable AS MATERIALIZED (
             OR v.subscription_id = ANY (%(listed_subscriptions)s::uuid[]))
 ),
 -- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room").
--- An ordered subscription can start only its oldest unfinished delivery ("head"),
--- and not even that while a running replay has an earlier one to hand over.
+-- An ordered subscription can start only its oldest waiting delivery ("head"),
+-- and not even that while another is leased, or a running replay has an earlier one to hand over.
 -- Tests need no room, and are never the head.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
@@ -297,27 +295,9 @@ open AS MATERIALIZED (
                        %(known_live_at)s::timestamptz[], %(known_live_positions)s::bigint[])
                 AS h(subscription_id, leased, share, waited_at, waited_for, live_at, live_position)
         ON h.subscription_id = v.subscription_id
-      -- Find the next delivery of each lane, even if it is not due yet: an idle worker sleeps until it is due.
-      -- ORDER BY with LIMIT keeps the plan stable,
-      -- whereas EXISTS can hash the whole index and an unordered LIMIT can scan the table.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN v.lane = 0 AND NOT v.is_ordered THEN v.due_at END AS due_at) live
-      LEFT JOIN LATERAL (
-           SELECT d.lane FROM webhook_deliveries d
-            WHERE {is_waiting} AND d.subscription_id = v.subscription_id
-              AND d.lane >= 1    -- only the replayed (1) and suspect (2) lanes: do not scan the live lane (0)
-            ORDER BY d.lane DESC, d.next_attempt_at DESC LIMIT 1) top ON true
-      LEFT JOIN LATERAL (
-           SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
-            WHERE {is_waiting} AND d.subscription_id = v.subscription_id
-              AND d.lane = 1 AND NOT v.is_ordered AND top.lane >= 1 AND d.id NOT IN (SELECT id FROM refused)
-            ORDER BY d.next_attempt_at LIMIT 1) replays ON true
-      LEFT JOIN LATERAL (
-           SELECT d.id, d.next_attempt_at AS due_at, {awaited_replay(d)} AS awaited_replay
-             FROM webhook_deliveries d
-            WHERE d.is_ordered AND d.next_attempt_at IS NOT NULL
-              AND d.subscription_id = v.subscription_id AND v.is_ordered AND NOT fencepost_is_test(d.event_type)
-            ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
+     {lane_and_head_joins}
 ),
 -- Apply each subscription's limits that span workers: rate, concurrency and order.
 -- The locked webhook_flows row must have the version in our snapshot.
@@ -401,51 +381,7 @@ rooms AS MATERIALIZED (
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
-      -- After tests, take newly published deliveries, which may overtake their subscription's backlog.
-      -- Start where find_first_live_positions saw the first of them.
-     CROSS JOIN LATERAL (
-           SELECT ARRAY(
-                  SELECT d.ctid AS place FROM webhook_deliveries d
-                   WHERE {is_waiting} AND d.subscription_id = l.subscription_id
-                     AND d.lane = 0 AND NOT l.is_ordered AND l.live_at IS NOT NULL
-                     AND d.next_attempt_at BETWEEN l.live_at AND l.real_due_by AND NOT fencepost_is_test(d.event_type)
-                     -- The tests of state and position share one CASE, so that statistics on
-                     -- current_state cannot make a sort look cheaper than reading the index in order.
-                     AND CASE WHEN d.current_state = 'ENCRYPTED'
-                              THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
-                     AND d.id NOT IN (SELECT id FROM refused)
-                   ORDER BY d.next_attempt_at
-                   LIMIT l.room - l.fifth
-                     FOR NO KEY UPDATE OF d SKIP LOCKED) AS places
-           OFFSET 0) ahead
-     CROSS JOIN LATERAL (
-           -- If an ordered subscription's oldest delivery is locked or set aside after an error,
-           -- no later delivery overtakes it.
-           SELECT d.place
-             FROM (SELECT d.ctid AS place FROM webhook_deliveries d
-                    WHERE (l.tests > 0 OR l.head_id IS NOT NULL)
-                      AND d.id = ANY (CASE WHEN l.room > l.tests THEN l.test_ids || l.head_id ELSE l.test_ids END)
-                      AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
-                      AND d.id NOT IN (SELECT id FROM refused)
-                      AND d.next_attempt_at <= CASE WHEN d.id = l.head_id THEN l.real_due_by ELSE l.due_by END
-                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
-           UNION ALL
-           SELECT unnest(ahead.places)
-           UNION ALL
-           SELECT d.place
-             FROM (VALUES (0, l.room - cardinality(ahead.places) - CASE WHEN l.has_replays THEN l.fifth ELSE 0 END),
-                          (1, CASE WHEN l.has_replays THEN l.room ELSE 0 END)) AS part(lane, room)
-            CROSS JOIN LATERAL (
-                  SELECT d.ctid AS place FROM webhook_deliveries d
-                   WHERE {is_waiting} AND d.subscription_id = l.subscription_id
-                     AND d.lane = part.lane AND d.next_attempt_at <= l.real_due_by
-                     AND NOT fencepost_is_test(d.event_type)
-                     AND d.ctid <> ALL (ahead.places) AND d.id NOT IN (SELECT id FROM refused)
-                   ORDER BY d.next_attempt_at
-                   LIMIT part.room
-                     FOR NO KEY UPDATE OF d SKIP LOCKED) d
-            WHERE NOT l.is_ordered
-           LIMIT l.room) d
+     {next_delivery_joins}
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
 -- Pass the locked deliveries through an array,
@@ -462,6 +398,129 @@ picked AS MATERIALIZED (
      CROSS JOIN array_position((SELECT array_agg(tenant) FROM tenants), p.tenant) AS v(n)
      LIMIT (SELECT NULL::int)
 ),
+{lease_ctes},
+taken AS MATERIALIZED (SELECT subscription_id, count(*) AS n FROM moved GROUP BY subscription_id),
+spent AS (
+    UPDATE webhook_flows f
+       SET version = f.version + 1,
+           tokens = CASE WHEN w.rate IS NULL THEN f.tokens ELSE w.tokens - m.n END, refilled_at = t.now
+      FROM taken m
+      JOIN flows w ON w.subscription_id = m.subscription_id
+     CROSS JOIN t
+     WHERE f.subscription_id = w.subscription_id
+),
+-- The subscriptions that a limit may be holding back, which limit it is, and the time until the next rate-limit token.
+kept_back AS (
+    SELECT array_agg(w.subscription_id) AS subscriptions,
+           array_agg(CASE WHEN l.tokens < 1 THEN 'rate' ELSE w.limit_name END) AS reasons,
+           min(CASE WHEN l.tokens < 1 THEN (1 - l.tokens) / w.rate END) AS ready_in
+      FROM flows w
+      JOIN open o ON o.subscription_id = w.subscription_id
+      LEFT JOIN taken m ON m.subscription_id = w.subscription_id
+     CROSS JOIN LATERAL (SELECT w.tokens - coalesce(m.n, 0) AS tokens) l
+     WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room + o.tests) OR (o.is_ordered AND m.n IS NULL)
+),
+{summary_ctes},
+coming AS (
+    SELECT extract(epoch FROM min(d.due_at) - t.now)::float8 AS due_in
+      FROM t
+      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at, o.test_due_at])
+                 AS d(due_at))
+        ON d.due_at > t.now
+     GROUP BY t.now
+)
+-- Return one row for each leased delivery, and one row for the summary.
+SELECT {claimed_columns}, s.*
+  FROM moved m
+  FULL JOIN (
+       SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
+              CASE WHEN (SELECT count(*) FROM picked) > (SELECT count(*) FROM moved)
+                   THEN ARRAY(SELECT subscription_id FROM picked) END AS may_be_on_hold,
+              -- If "only", the ids that may be leased, is empty, this is a dry run:
+              -- this column lists what would have been leased.
+              CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(
+                   SELECT ARRAY[d.id, p.subscription_id] FROM picked p
+                     JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
+         FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
+
+-- name: refused_cte
+-- This fragment and the next four are shared with successors.sql.
+refused AS MATERIALIZED (
+    SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
+)
+
+-- name: lane_and_head_joins
+-- Finds the highest lane of subscription v, its next replayed delivery and its head, even if they are not due yet:
+-- an idle worker sleeps until they are.
+-- ORDER BY with LIMIT keeps the plan stable,
+-- whereas EXISTS can hash the whole index and an unordered LIMIT can scan the table.
+LEFT JOIN LATERAL (
+     SELECT d.lane FROM webhook_deliveries d
+      WHERE {is_waiting} AND d.subscription_id = v.subscription_id
+        AND d.lane >= 1    -- only the replayed (1) and suspect (2) lanes: do not scan the live lane (0)
+      ORDER BY d.lane DESC, d.next_attempt_at DESC LIMIT 1) top ON true
+LEFT JOIN LATERAL (
+     SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
+      WHERE {is_waiting} AND d.subscription_id = v.subscription_id
+        AND d.lane = 1 AND NOT v.is_ordered AND top.lane >= 1 AND d.id NOT IN (SELECT id FROM refused)
+      ORDER BY d.next_attempt_at LIMIT 1) replays ON true
+LEFT JOIN LATERAL (
+     SELECT d.id, d.next_attempt_at AS due_at, {awaited_replay(d)} AS awaited_replay
+       FROM webhook_deliveries d
+      WHERE d.is_ordered AND d.next_attempt_at IS NOT NULL AND coalesce(d.worker_id, '') = ''
+        AND d.subscription_id = v.subscription_id AND v.is_ordered AND NOT fencepost_is_test(d.event_type)
+      ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
+
+-- name: next_delivery_joins
+-- Locks the deliveries d that subscription l starts next. The CTE "rooms" has the columns of l.
+-- After tests, take newly published deliveries, which may overtake their subscription's backlog.
+-- Start where find_first_live_positions saw the first of them.
+CROSS JOIN LATERAL (
+      SELECT ARRAY(
+             SELECT d.ctid AS place FROM webhook_deliveries d
+              WHERE {is_waiting} AND d.subscription_id = l.subscription_id
+                AND d.lane = 0 AND NOT l.is_ordered AND l.live_at IS NOT NULL
+                AND d.next_attempt_at BETWEEN l.live_at AND l.real_due_by AND NOT fencepost_is_test(d.event_type)
+                -- The tests of state and position share one CASE, so that statistics on
+                -- current_state cannot make a sort look cheaper than reading the index in order.
+                AND CASE WHEN d.current_state = 'ENCRYPTED'
+                         THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
+                AND d.id NOT IN (SELECT id FROM refused)
+              ORDER BY d.next_attempt_at
+              LIMIT l.room - l.fifth
+                FOR NO KEY UPDATE OF d SKIP LOCKED) AS places
+      OFFSET 0) ahead
+CROSS JOIN LATERAL (
+      -- If an ordered subscription's oldest delivery is locked or set aside after an error,
+      -- no later delivery overtakes it.
+      SELECT d.place
+        FROM (SELECT d.ctid AS place FROM webhook_deliveries d
+               WHERE (l.tests > 0 OR l.head_id IS NOT NULL)
+                 AND d.id = ANY (CASE WHEN l.room > l.tests THEN l.test_ids || l.head_id ELSE l.test_ids END)
+                 AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
+                 AND d.id NOT IN (SELECT id FROM refused)
+                 AND d.next_attempt_at <= CASE WHEN d.id = l.head_id THEN l.real_due_by ELSE l.due_by END
+                 FOR NO KEY UPDATE OF d SKIP LOCKED) d
+      UNION ALL
+      SELECT unnest(ahead.places)
+      UNION ALL
+      SELECT d.place
+        FROM (VALUES (0, l.room - cardinality(ahead.places) - CASE WHEN l.has_replays THEN l.fifth ELSE 0 END),
+                     (1, CASE WHEN l.has_replays THEN l.room ELSE 0 END)) AS part(lane, room)
+       CROSS JOIN LATERAL (
+             SELECT d.ctid AS place FROM webhook_deliveries d
+              WHERE {is_waiting} AND d.subscription_id = l.subscription_id
+                AND d.lane = part.lane AND d.next_attempt_at <= l.real_due_by
+                AND NOT fencepost_is_test(d.event_type)
+                AND d.ctid <> ALL (ahead.places) AND d.id NOT IN (SELECT id FROM refused)
+              ORDER BY d.next_attempt_at
+              LIMIT part.room
+                FOR NO KEY UPDATE OF d SKIP LOCKED) d
+       WHERE NOT l.is_ordered
+      LIMIT l.room) d
+
+-- name: lease_ctes
+-- Leases the deliveries of "picked", and adds their trail rows.
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'LEASED', worker_id = %(worker_id)s,
@@ -494,16 +553,6 @@ moved AS (
                    WHEN %(slots_full_at)s >= d.next_attempt_at THEN 'slot'
                    ELSE 'worker' END AS waited_for
 ),
-taken AS MATERIALIZED (SELECT subscription_id, count(*) AS n FROM moved GROUP BY subscription_id),
-spent AS (
-    UPDATE webhook_flows f
-       SET version = f.version + 1,
-           tokens = CASE WHEN w.rate IS NULL THEN f.tokens ELSE w.tokens - m.n END, refilled_at = t.now
-      FROM taken m
-      JOIN flows w ON w.subscription_id = m.subscription_id
-     CROSS JOIN t
-     WHERE f.subscription_id = w.subscription_id
-),
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
     SELECT m.id, m.seq, 'LEASED', %(worker_id)s, m.fencing_token,
@@ -516,43 +565,13 @@ trail AS (
                                                                       'waited_for', why))
                         FROM (SELECT DISTINCT waited_for FROM moved) AS w(why)) -> m.waited_for END, m.now
       FROM moved m
-),
--- The subscriptions that a limit may be holding back, which limit it is, and the time until the next rate-limit token.
-kept_back AS (
-    SELECT array_agg(w.subscription_id) AS subscriptions,
-           array_agg(CASE WHEN l.tokens < 1 THEN 'rate' ELSE w.limit_name END) AS reasons,
-           min(CASE WHEN l.tokens < 1 THEN (1 - l.tokens) / w.rate END) AS ready_in
-      FROM flows w
-      JOIN open o ON o.subscription_id = w.subscription_id
-      LEFT JOIN taken m ON m.subscription_id = w.subscription_id
-     CROSS JOIN LATERAL (SELECT w.tokens - coalesce(m.n, 0) AS tokens) l
-     WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room + o.tests) OR (o.is_ordered AND m.n IS NULL)
-),
-{summary_ctes},
-coming AS (
-    SELECT extract(epoch FROM min(d.due_at) - t.now)::float8 AS due_in
-      FROM t
-      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at, o.test_due_at])
-                 AS d(due_at))
-        ON d.due_at > t.now
-     GROUP BY t.now
 )
--- Return one row for each leased delivery, and one row for the summary.
-SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id,
-       m.attempt_count, m.budget_start,
-       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant,
-       m.expiries, m.waited_for = 'endpoint' AND m.was_deferred IS TRUE, s.*
-  FROM moved m
-  FULL JOIN (
-       SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
-              CASE WHEN (SELECT count(*) FROM picked) > (SELECT count(*) FROM moved)
-                   THEN ARRAY(SELECT subscription_id FROM picked) END AS may_be_on_hold,
-              -- If "only", the ids that may be leased, is empty, this is a dry run:
-              -- this column lists what would have been leased.
-              CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(
-                   SELECT ARRAY[d.id, p.subscription_id] FROM picked p
-                     JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
-         FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
+
+-- name: claimed_columns
+m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id,
+m.attempt_count, m.budget_start,
+m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant,
+m.expiries, m.waited_for = 'endpoint' AND m.was_deferred IS TRUE
 
 -- name: can_send_for_subscription(has_test)
 -- Whether a subscription may be sent to: it is active or has a test.
@@ -878,10 +897,13 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         ORDER BY d.next_attempt_at LIMIT 1) overdue
   LEFT JOIN LATERAL (
        SELECT d.next_attempt_at AS due_at, coalesce(d.position, 0) AS position
-         FROM (SELECT d.next_attempt_at, d.position, d.current_state, d.event_id FROM webhook_deliveries d
-                WHERE {is_waiting} AND d.subscription_id = s.id
-                  AND d.lane = 0 AND d.next_attempt_at BETWEEN b.start AND t.now
-                ORDER BY d.next_attempt_at FETCH FIRST (%(rows)s) ROWS WITH TIES) d
+         -- Sort first, so that the search ends at the first match instead of looking up every event.
+         FROM (SELECT *
+                 FROM (SELECT d.next_attempt_at, d.position, d.current_state, d.event_id FROM webhook_deliveries d
+                        WHERE {is_waiting} AND d.subscription_id = s.id
+                          AND d.lane = 0 AND d.next_attempt_at BETWEEN b.start AND t.now
+                        ORDER BY d.next_attempt_at FETCH FIRST (%(rows)s) ROWS WITH TIES) d
+                ORDER BY d.next_attempt_at, d.position OFFSET 0) d
         WHERE d.current_state = 'ENCRYPTED'
           AND (SELECT e.created_at < b.since FROM webhook_events e WHERE e.id = d.event_id) IS NOT TRUE
         ORDER BY d.next_attempt_at, d.position LIMIT 1) live ON true
@@ -898,13 +920,18 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED' OR d.next_attempt_at < t.now - interval '5 seconds') searched;
 
 -- name: read_sealed_payloads
-SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, e.tracestate,
-       CASE WHEN e.payload_bytes > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END,
-       CASE WHEN p.sealed IS NULL THEN 0 ELSE e.payload_bytes END,
-       {refuses_mismatches(e.event_type)}
-  FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
-  JOIN webhook_events e ON e.id = i.id
-  LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id OFFSET 0) p ON true;
+SELECT p.*
+  FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS m(event_id)
+ CROSS JOIN LATERAL ({sealed_payload_query}) p;
+
+-- name: sealed_payload_query
+SELECT m.event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, e.tracestate,
+       CASE WHEN e.payload_bytes > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END AS sealed,
+       CASE WHEN p.sealed IS NULL THEN 0 ELSE e.payload_bytes END AS size,
+       {refuses_mismatches(e.event_type)} AS must_match_schema
+  FROM webhook_events e
+  LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = m.event_id OFFSET 0) p ON true
+ WHERE e.id = m.event_id
 
 -- name: read_endpoints
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed,

@@ -109,19 +109,10 @@ def record_lease_outcomes(
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
     only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
     """
-    if not settlements or not all(map(_is_success_without_details, settlements)):
+    if not settlements or not all(map(is_plain_success, settlements)):
         return _write_lease_outcomes(conn, settlements, worker_id)
     leases = [item.lease for item in settlements]
-    params = {
-        "worker_id": worker_id,
-        "numbers": encode_bigint_array(range(len(leases))),
-        "ids": encode_uuid_array([lease.delivery_id for lease in leases]),
-        "tokens": encode_bigint_array([lease.fencing_token for lease in leases]),
-        "statuses": encode_bigint_array([item.status for item in settlements]),
-        "latencies": encode_bigint_array([item.latency_ms for item in settlements]),
-        "postponed": encode_float_array([item.postponed_seconds for item in settlements]),
-        "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
-    }
+    params = plain_success_params(settlements, worker_id)
     (written_indexes,) = fetch_all_with_raw_cursor(
         conn, _SQL.record_plain_successes, params, scalar_row
     )
@@ -149,7 +140,23 @@ def release_unused_leases(conn: Connection[Any], *, worker_id: str) -> None:
         record_lease_outcomes(conn, releases, worker_id=worker_id)
 
 
-def _is_success_without_details(outcome: LeaseOutcome) -> bool:
+def plain_success_params(settlements: Sequence[LeaseOutcome], worker_id: str) -> dict[str, object]:
+    """Return the parameters of ``success_ctes``."""
+    leases = [item.lease for item in settlements]
+    return {
+        "worker_id": worker_id,
+        "numbers": encode_bigint_array(range(len(leases))),
+        "ids": encode_uuid_array([lease.delivery_id for lease in leases]),
+        "tokens": encode_bigint_array([lease.fencing_token for lease in leases]),
+        "statuses": encode_bigint_array([item.status for item in settlements]),
+        "latencies": encode_bigint_array([item.latency_ms for item in settlements]),
+        "postponed": encode_float_array([item.postponed_seconds for item in settlements]),
+        "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
+    }
+
+
+def is_plain_success(outcome: LeaseOutcome) -> bool:
+    """Return whether an outcome is a success with neither a response nor a message to store."""
     return (
         outcome.state,
         outcome.cause,

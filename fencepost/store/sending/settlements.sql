@@ -8,6 +8,10 @@
 -- A fast path of record_lease_outcomes for plain successes, with a much lower start-up cost.
 -- Returns the positions in the batch (the parameter "numbers") of the outcomes that it wrote.
 WITH
+{success_ctes}
+SELECT ARRAY(SELECT n FROM delivered);
+
+-- name: success_ctes
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 leased AS MATERIALIZED (
     SELECT l.place, i.n, i.token, i.status, i.latency, (SELECT now FROM t), i.detail, i.postponed, l.attempted_at
@@ -25,7 +29,7 @@ leased AS MATERIALIZED (
               FOR NO KEY UPDATE OF d SKIP LOCKED) l
      LIMIT (SELECT NULL::int)
 ),
-moved AS (
+delivered AS (
     UPDATE webhook_deliveries d
        SET current_state = 'DELIVERED', worker_id = NULL, lease_expires_at = NULL,
            seq = d.seq + 1, next_attempt_at = NULL,
@@ -33,15 +37,14 @@ moved AS (
            moved_in = pg_current_xact_id(), updated_at = h.now
       FROM leased h
      WHERE d.ctid = h.place
-    RETURNING h.n, d.id, d.seq, h.token, h.status, h.latency, h.detail,
+    RETURNING h.n, d.id, d.subscription_id, d.seq, h.token, h.status, h.latency, h.detail,
               least(h.now, greatest(h.attempted_at, h.now - make_interval(secs => h.postponed))) AS ended_at
 ),
-trail AS (
+delivered_trail AS (
     INSERT INTO webhook_delivery_attempts
            (delivery_id, seq, state, worker_id, fencing_token, http_status_code, latency_ms, detail, created_at)
-    SELECT m.id, m.seq, 'DELIVERED', %(worker_id)s, m.token, m.status, m.latency, m.detail, m.ended_at FROM moved m
+    SELECT m.id, m.seq, 'DELIVERED', %(worker_id)s, m.token, m.status, m.latency, m.detail, m.ended_at FROM delivered m
 )
-SELECT ARRAY(SELECT n FROM moved);
 
 -- name: keeps_last_failure
 -- To give up delivery d does not change why it failed. Its dead_reason says why it was given up.

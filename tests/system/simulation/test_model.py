@@ -219,10 +219,12 @@ def test_hold_stops_deliveries_that_a_worker_has_just_claimed(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("stories")
-def test_stopping_worker_releases_the_leases_of_a_claim_whose_reply_was_lost():
+@pytest.mark.parametrize(("name", "events"), [("claim", 2), ("successor", 0)])
+def test_stopping_worker_releases_the_leases_of_a_claim_whose_reply_was_lost(name, events):
     with Story.begin() as simulation:
-        simulation.publish(2)
-        assert simulation.fail(0, "claim", "lost")
+        simulation.publish(events)
+        simulation.wait(120)
+        assert simulation.fail(0, name, "lost")
         acts.restart(simulation, 0)
         simulation.check()
         simulation.send_all_that_is_due(lambda _: AttemptResult(200))

@@ -29,6 +29,7 @@ class Endpoint:
         self._settings, self._link = settings, link
         self.id, _ = subscribe(conn, endpoint_keyring, "https://receiver.test", **columns)
         self.requests = []
+        self._seen = 0
         self.start_worker()
 
     def start_worker(self):
@@ -52,11 +53,11 @@ class Endpoint:
         self.conn.execute(f"UPDATE webhook_tenants SET {assignments}")
 
     def arrivals(self):
-        """Run the worker, and return the types of the requests that arrive meanwhile."""
-        before = len(self.requests)
+        """Run the worker, and return the types of the requests that arrived since the last call."""
         for step in ("heartbeat", "fanout", "claim", "claim", "claim"):
             self.worker.steps[step]()
-        return sorted(self._type_of(request.lease) for request in self.requests[before:])
+        arrived, self._seen = self.requests[self._seen :], len(self.requests)
+        return sorted(self._type_of(request.lease) for request in arrived)
 
     def answer(self, event_type, status, *headers):
         """Answer the oldest open request of a type, and return its delivery's id."""
