@@ -60,7 +60,7 @@ def list_jobs(
     erased = in_batches(db, expiry.ErasedEventsPass(), rest=0.2)
     old_records = partial(upkeep.delete_expired_records, db, keep=keep)
     references = partial(upkeep.index_skipped_references, db, keyring)
-    buckets = in_batches(db, arrange_ref_buckets, rest=0.2)
+    buckets = in_batches(db, arrange_ref_buckets, rest=0.05)
     incidents = health.TrackIncidentsStep(db, worker_id=worker_id)
     deferrals = ReviewDeferralsStep(db, on_due=on_due, clock=clock)
     has_mail = settings.smtp_url or settings.is_mail_sent_elsewhere

@@ -35,21 +35,31 @@ BEGIN
                 ELSE 'unsent' END;
 END $$;
 
+-- ON CONFLICT would lock each row before it updates it, which writes half as much WAL again. So writers take turns.
 CREATE FUNCTION webhook_add_outcomes(changes webhook_outcomes[]) RETURNS void
-LANGUAGE sql AS $$
-INSERT INTO webhook_outcomes AS o SELECT * FROM unnest(changes)
-    ON CONFLICT (minutes, starts_at, tenant, subscription_id) DO UPDATE
-   SET (slots, totals) = (
-       -- The slots before the first change stay as they are.
-       SELECT o.slots[:min(k.kept)] || array_agg(s.slot),
-              o.totals[:min(k.kept)] || array_agg(ARRAY[coalesce(o.totals[s.old][1], 0) + excluded.totals[s.new][1],
-                                                        coalesce(o.totals[s.old][2], 0) + excluded.totals[s.new][2],
-                                                        coalesce(o.totals[s.old][3], 0) + excluded.totals[s.new][3]])
-         FROM (SELECT width_bucket((excluded.slots[1] - 1)::smallint, o.slots) AS kept) k
-        CROSS JOIN LATERAL (
-              SELECT DISTINCT u.slot, width_bucket(u.slot, o.slots) AS old, width_bucket(u.slot, excluded.slots) AS new
-                FROM (SELECT unnest(o.slots[k.kept + 1:] || excluded.slots) AS slot) u
-               ORDER BY 1) s)
+LANGUAGE sql SET enable_seqscan = off SET enable_nestloop = on SET enable_hashjoin = off SET enable_mergejoin = off AS $$
+SELECT pg_advisory_xact_lock(hashtextextended('webhook_outcomes', 0));
+MERGE INTO webhook_outcomes o
+USING unnest(changes) n
+   ON (o.minutes, o.starts_at, o.tenant, o.subscription_id) = (n.minutes, n.starts_at, n.tenant, n.subscription_id)
+ WHEN NOT MATCHED THEN INSERT VALUES (n.starts_at, n.minutes, n.tenant, n.subscription_id, n.slots, n.totals)
+ -- Most changes are to the last slot alone.
+ WHEN MATCHED AND n.slots = o.slots[cardinality(o.slots):] THEN UPDATE
+  SET totals[cardinality(o.slots)][1] = o.totals[cardinality(o.slots)][1] + n.totals[1][1],
+      totals[cardinality(o.slots)][2] = o.totals[cardinality(o.slots)][2] + n.totals[1][2],
+      totals[cardinality(o.slots)][3] = o.totals[cardinality(o.slots)][3] + n.totals[1][3]
+ WHEN MATCHED THEN UPDATE
+  SET (slots, totals) = (
+      -- The slots before the first change stay as they are.
+      SELECT o.slots[:min(k.kept)] || array_agg(s.slot),
+             o.totals[:min(k.kept)] || array_agg(ARRAY[coalesce(o.totals[s.old][1], 0) + n.totals[s.new][1],
+                                                       coalesce(o.totals[s.old][2], 0) + n.totals[s.new][2],
+                                                       coalesce(o.totals[s.old][3], 0) + n.totals[s.new][3]])
+        FROM (SELECT width_bucket((n.slots[1] - 1)::smallint, o.slots) AS kept) k
+       CROSS JOIN LATERAL (
+             SELECT DISTINCT u.slot, width_bucket(u.slot, o.slots) AS old, width_bucket(u.slot, n.slots) AS new
+               FROM (SELECT unnest(o.slots[k.kept + 1:] || n.slots) AS slot) u
+              ORDER BY 1) s)
 $$;
 
 -- The lock keeps a tenant's removal and this apart, so the next statement sees every removal whose erasure has run.
@@ -77,7 +87,7 @@ BEGIN
         ),
         by_minute AS MATERIALIZED (
             SELECT coalesce(d.tenant, '') AS tenant, d.subscription_id, date_bin('1 minute', d.created_at, 'epoch') AS minute,
-                   sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
+                   sum(m.arrived)::int AS arrived, sum(m.failed)::int AS failed, sum(m.open)::int AS open
               FROM by_delivery m
              CROSS JOIN LATERAL (
                    SELECT d.tenant, d.subscription_id, d.created_at FROM webhook_deliveries d
@@ -93,25 +103,33 @@ BEGIN
                        AND (t.removed_at IS NOT NULL OR t.recreated_at IS NOT NULL AND t.recreated_at > (
                             SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = m.subscription_id))) IS NULL
         ),
-        by_slot AS (
-            SELECT l.starts_at, l.minutes, w.tenant, w.subscription_id,
+        -- A batch has many subscriptions, but few minutes.
+        places AS MATERIALIZED (
+            SELECT m.minute, l.starts_at, l.minutes,
                    CASE l.minutes WHEN 43200 THEN extract(month FROM m.minute AT TIME ZONE 'UTC') - 1
-                                  ELSE div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes) END::smallint AS slot,
-                   sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
-              FROM kept m
-             CROSS JOIN LATERAL (VALUES (m.tenant, m.subscription_id),
-                                        ('', '00000000-0000-0000-0000-000000000000')) AS w(tenant, subscription_id)
+                                  ELSE div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes) END::smallint AS slot
+              FROM (SELECT DISTINCT minute FROM kept) m
              CROSS JOIN LATERAL (
                    VALUES (1, date_bin('10 minutes', m.minute, 'epoch'), (SELECT fencepost_now() - interval '27 hours')),
                           (60, date_trunc('day', m.minute, 'UTC'), (SELECT expired_upto - interval '24 hours' FROM webhook_rollup_progress)),
                           (1440, date_trunc('month', m.minute, 'UTC'), '-infinity'),
                           (43200, date_trunc('year', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
              WHERE l.starts_at > l.expired_upto
-             GROUP BY 1, 2, 3, 4, 5
+        ),
+        by_slot AS (
+            SELECT p.starts_at, p.minutes, m.tenant, m.subscription_id, p.slot,
+                   sum(m.arrived)::int AS arrived, sum(m.failed)::int AS failed, sum(m.open)::int AS open
+              FROM (SELECT * FROM kept
+                    UNION ALL
+                    SELECT '', '00000000-0000-0000-0000-000000000000', k.minute,
+                           sum(k.arrived)::int, sum(k.failed)::int, sum(k.open)::int
+                      FROM kept k GROUP BY k.minute) m
+              JOIN places p ON p.minute = m.minute
+             GROUP BY 2, 1, 3, 4, 5
         ),
         running AS (
             SELECT s.starts_at, s.minutes, s.tenant, s.subscription_id, s.slot,
-                   ARRAY[sum(s.arrived) OVER so_far, sum(s.failed) OVER so_far, sum(s.open) OVER so_far]::bigint[] AS totals
+                   ARRAY[sum(s.arrived) OVER so_far, sum(s.failed) OVER so_far, sum(s.open) OVER so_far] AS totals
               FROM by_slot s
             WINDOW so_far AS (PARTITION BY s.minutes, s.starts_at, s.tenant, s.subscription_id ORDER BY s.slot)
         )

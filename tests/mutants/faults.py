@@ -1118,6 +1118,13 @@ FAULTS: Final = [
         ("tests/history/test_retention_batches.py",),
     ),
     Fault(
+        "a rollup reads every subscription's minute for each subscription",
+        "fencepost/store/statistics/rollups.sql",
+        "r.minutes = (SELECT 1)",
+        "r.minutes = 1",
+        ("tests/stats/test_rollup_step.py",),
+    ),
+    Fault(
         "retention cuts no ranges for other workers",
         "migrations/sql/0150_retention.sql",
         "AND e.id < border_id",

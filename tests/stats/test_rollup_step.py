@@ -106,6 +106,23 @@ def test_a_backlog_is_worked_off_in_batches_of_rows(
     assert read_rolled_up_until(db) > as_of
 
 
+@pytest.mark.slow
+def test_a_run_reads_only_its_subscriptions_rows_on_stale_statistics(db):
+    read = (
+        "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
+        " WHERE relname ^@ 'webhook_rollups' OR relname ^@ 'webhook_outcomes'"
+    )
+    db.execute("ANALYZE webhook_rollups, webhook_outcomes")
+    subs = [make_subscription(db) for _ in range(30)]
+    for _ in range(2):
+        deliver(db, [id_ for sub in subs for id_ in make_deliveries(db, sub)])
+        with db.transaction():
+            ((before,),) = db.execute(read)
+            rollups.roll_up_new_trail_rows(db)
+            ((after,),) = db.execute(read)
+    assert after - before < 8 * len(subs)
+
+
 def test_finished_days_get_daily_sums(db: Connection[Any], make_step: MakeStep) -> None:
     day = read_database_time(db).replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(
         days=4
@@ -177,7 +194,7 @@ def test_a_batch_that_timed_out_becomes_smaller(make_step, monkeypatch):
     for _ in range(2):
         with pytest.raises(psycopg.errors.QueryCanceled):
             step()
-    assert asked == [50_000, 12_500]
+    assert asked == [250_000, 62_500]
 
 
 @pytest.mark.slow

@@ -62,8 +62,12 @@ COMPACTION_BATCH_SIZE: Final = 2_000
 EXPIRED_ROLLUPS_PER_BATCH: Final = 20_000
 SUBSCRIPTIONS_PER_SUM: Final = 100
 
-TRAIL_ROWS_PER_BATCH: Final = 50_000
-"""About half a second's work. A batch may be larger, because it never splits a transaction."""
+TRAIL_ROWS_PER_BATCH: Final = 250_000
+"""About two seconds' work. A batch may be larger, because it never splits a transaction.
+
+Each subscription in a batch costs as much as three deliveries, so small batches would not keep up
+with thousands of busy subscriptions.
+"""
 
 _MAX_XID: Final = 2**63 - 1
 

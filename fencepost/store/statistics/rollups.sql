@@ -31,7 +31,7 @@ SELECT coalesce({batch_end_xid}, {last_batch_end_xid}) FROM webhook_rollup_progr
 -- name: force_index_scans_and_hash_joins
 -- Force index scans, hash joins and hash aggregates for roll_up_new_trail_rows, regardless of statistics;
 -- lateral lookups still loop.
--- Raise work_mem, because a batch needs about 15 MB and would spill to disk with the default of 4 MB.
+-- Raise work_mem, because 50,000 rows need about 15 MB and would spill to disk with the default of 4 MB.
 SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
   FROM unnest('{enable_seqscan, enable_nestloop, enable_mergejoin, enable_sort, jit}'::text[]) AS name
 
@@ -100,7 +100,7 @@ concerned AS NOT MATERIALIZED (
 -- If the predecessor or the first row is not among the new rows, its time is read from the trail.
 plain AS MATERIALIZED (
     SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute,
-           {histogram_cell_number} AS cell, count(*) AS count
+           {histogram_cell_number} AS cell, count(*)::integer AS count
       FROM concerned c
       LEFT JOIN LATERAL (
            SELECT * FROM (
@@ -182,21 +182,22 @@ step AS MATERIALIZED (
                 THEN coalesce((SELECT {retry_cause_cell} FROM {earlier_outcome(p)} WHERE p.last_note <> '1'), 0)
            END AS cause,
            p.last_state = 'DISCARDED' AS by_operator,
-           p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AS ends_attempt, count(*) AS count
+           p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure' AS ends_attempt, count(*)::integer AS count
       FROM pair p
      WHERE p.last_state <> 'WITHDRAWN'   -- a former state that is put back is no new success or death
      GROUP BY 1, 2, 3, 4, 5, 6
 ),
+-- Counts are integers, because sums of bigints are slow numerics.
 cell AS MATERIALIZED (
     SELECT * FROM plain
     UNION ALL
     SELECT s.subscription_id, s.minute, s.cause, s.count FROM step s WHERE s.cause > 0
     UNION ALL
-    SELECT g.subscription_id, g.minute, {histogram_cell_number}, count(*) FROM span g GROUP BY 1, 2, 3
+    SELECT g.subscription_id, g.minute, {histogram_cell_number}, count(*)::integer FROM span g GROUP BY 1, 2, 3
     UNION ALL
     SELECT f.subscription_id, f.minute,
            CASE CASE WHEN f.last_state IN ('FAILED', 'our_failure') THEN f.last_note ELSE f.note END {reasons} END,
-           count(*)
+           count(*)::integer
       FROM finish f
      WHERE f.state = 'DLQ'
      GROUP BY 1, 2, 3
@@ -237,28 +238,11 @@ counted AS MATERIALIZED (
       FROM happened h
      GROUP BY GROUPING SETS ((h.subscription_id, h.minute), (h.minute))
 ),
--- Add the new histogram counts (cells) to those that the minute's rollup already has.
--- The rollup lock rules out a concurrent writer.
-merged AS (
-    SELECT m.subscription_id, m.minute, m.cell, sum(m.count) AS count
-      FROM (SELECT c.subscription_id, c.minute, c.cell, c.count FROM cell c
-            UNION ALL
-            SELECT {all_subscriptions_id}, c.minute, c.cell, c.count FROM cell c
-            UNION ALL
-            SELECT k.subscription_id, k.minute, u.cell, u.count
-              FROM counted k
-             CROSS JOIN LATERAL (
-                   SELECT r.cells, r.counts FROM webhook_rollups r
-                    WHERE r.subscription_id = k.subscription_id AND r.minutes = 1 AND r.starts_at = k.minute
-                   OFFSET 0) r
-             CROSS JOIN LATERAL unnest(r.cells, r.counts) AS u(cell, count)) m
-     GROUP BY m.subscription_id, m.minute, m.cell
-),
-packed AS (
-    SELECT m.subscription_id, m.minute, array_agg(m.cell ORDER BY m.cell) AS cells,
-           array_agg(m.count::integer ORDER BY m.cell) AS counts
-      FROM merged m
-     GROUP BY m.subscription_id, m.minute
+new_cells AS (
+    SELECT coalesce(c.subscription_id, {all_subscriptions_id}) AS subscription_id, c.minute,
+           array_agg(c.cell) AS cells, array_agg(c.count) AS counts
+      FROM cell c
+     GROUP BY GROUPING SETS ((c.subscription_id, c.minute), (c.minute))
 ),
 written AS (
     INSERT INTO webhook_rollups AS r
@@ -268,7 +252,19 @@ written AS (
            c.failed, c.lease_expiries, c.dead, c.replayed, c.discarded, c.fenced,
            coalesce(p.cells, '{{}}'), coalesce(p.counts, '{{}}')
       FROM counted c
-      LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.minute = c.minute
+      LEFT JOIN new_cells n ON n.subscription_id = c.subscription_id AND n.minute = c.minute
+      LEFT JOIN LATERAL (
+           SELECT r.cells, r.counts FROM webhook_rollups r
+            -- A plain 1 would fit webhook_rollups_minutes, in which each lookup reads all subscriptions.
+            WHERE r.subscription_id = c.subscription_id AND r.minutes = (SELECT 1) AND r.starts_at = c.minute
+           OFFSET 0) old ON true
+     -- Add the new counts to those that the rollup has, one rollup at a time, since small sorts are quick.
+     -- The rollup lock rules out a concurrent writer.
+     CROSS JOIN LATERAL (
+           SELECT array_agg(m.cell ORDER BY m.cell) AS cells, array_agg(m.count ORDER BY m.cell) AS counts
+             FROM (SELECT u.cell, sum(u.count)::integer AS count
+                     FROM (SELECT unnest(old.cells || n.cells) AS cell, unnest(old.counts || n.counts) AS count) u
+                    GROUP BY u.cell) m) p
     {add_on_conflict_clause}
 ),
 progress AS (
