@@ -29,3 +29,8 @@ END $$;
 -- Triggers fire in the order of their names, and this one must be the last.
 CREATE OR REPLACE TRIGGER webhook_subscriptions_zz_next BEFORE INSERT OR UPDATE ON webhook_subscriptions
     FOR EACH ROW EXECUTE FUNCTION webhook_fill_next_columns();
+
+-- For an index of revision 0149.
+CREATE OR REPLACE FUNCTION fencepost_names_app_events(event_types text[]) RETURNS boolean
+    LANGUAGE sql IMMUTABLE PARALLEL RESTRICTED
+    AS $$ SELECT EXISTS (SELECT FROM unnest(event_types) AS t(glob) WHERE t.glob LIKE 'fencepost.app.%') $$;

@@ -35,13 +35,6 @@ SELECT e.id, e.event_type, e.tenant, e.created_at
    AND CASE WHEN e.created_at <@ (SELECT range_agg(tstzrange(r.since, r.until)) FROM webhook_discard_rules r)
             THEN (SELECT true FROM webhook_discarded_events x WHERE x.event_id = e.id LIMIT 1) END IS NOT TRUE;
 
-CREATE FUNCTION fencepost_names_app_events(event_types text[]) RETURNS boolean
-    LANGUAGE sql IMMUTABLE PARALLEL RESTRICTED
-    AS $$ SELECT EXISTS (SELECT FROM unnest(event_types) AS t(glob) WHERE t.glob LIKE 'fencepost.app.%') $$;
-
--- For webhook_has_app_subscriber. With removed_at in its query, stale statistics could make a larger index win.
-CREATE INDEX webhook_subscriptions_of_app ON webhook_subscriptions (id) WHERE fencepost_names_app_events(event_types);
-
 CREATE FUNCTION webhook_has_app_subscriber(event_type text) RETURNS boolean
     LANGUAGE plpgsql
     AS $$

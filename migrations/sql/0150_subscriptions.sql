@@ -109,13 +109,13 @@ BEGIN
          CROSS JOIN LATERAL (
                SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
                  FROM webhook_subscriptions s
-                WHERE (s.tenant <> '*') IS NOT TRUE AND s.removed_at IS NULL AND s.state <> 'off'
+                WHERE (s.tenant <> '*' OR s.removed_at IS NOT NULL OR s.state = 'off') IS NOT TRUE
                   AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')] OFFSET 0) s
         UNION
         SELECT k.event_type, false, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
           FROM webhook_subscriptions s
           JOIN kinds k ON k.event_type LIKE ANY (s.event_type_patterns)
-         WHERE (s.tenant <> '*') IS NOT TRUE AND s.removed_at IS NULL AND s.state <> 'off'
+         WHERE (s.tenant <> '*' OR s.removed_at IS NOT NULL OR s.state = 'off') IS NOT TRUE
            AND fencepost_has_wildcard(s.event_type_patterns) AND fencepost_takes_type(s.event_type_patterns, k.event_type);
     END IF;
 END $$;

@@ -615,10 +615,24 @@ FAULTS: Final = [
     ),
     Fault(
         "a test is retried",
-        "migrations/sql/0127_fast_clock.sql",
+        "migrations/sql/0150_subscriptions.sql",
         "CASE WHEN fencepost_is_test(e.event_type) THEN 1 ELSE s.max_attempts END",
         "s.max_attempts",
         (_TEST_EVENTS,),
+    ),
+    *(
+        Fault(
+            name,
+            "migrations/sql/0150_subscriptions.sql",
+            right,
+            wrong,
+            ("tests/worker/sending/fanout/test_former_types.py",),
+        )
+        for name, right, wrong in (
+            ("a tenant's endpoint that is off gets events", "ELSE s.state <> 'off' AND", "ELSE"),
+            ("a * endpoint that is off gets events", "NULL AND s.state <> 'off'", "NULL"),
+            ("turning on sends what passed by", "OLD.state WHEN 'off'", "OLD.state WHEN ''"),
+        )
     ),
     Fault(
         "a 410 to a test pauses the endpoint",

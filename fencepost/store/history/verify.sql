@@ -144,7 +144,7 @@ SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 
 -- name: is_shared_subscriber
 -- It takes events, and belongs to no single tenant. The indexes of the patterns have this condition.
-(s.tenant <> '*') IS NOT TRUE AND s.removed_at IS NULL AND s.state <> 'off'
+(s.tenant <> '*' OR s.removed_at IS NOT NULL OR s.state = 'off') IS NOT TRUE
 
 -- name: verify_events
 -- Limit every table to the batch's range of event ids. Otherwise the planner would scan whole tables.

@@ -11,6 +11,7 @@ from psycopg import Connection
 from fencepost.events import glob_to_sql_like
 from fencepost.producer import Producer
 from fencepost.publish import publish as publish_sealed
+from fencepost.store.connections import force_index_scans
 from fencepost.store.sending import fanout
 from support.factories import make_subscription
 from support.fan_outs import fan_out_and_lease
@@ -137,6 +138,36 @@ def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring):
         fan_out_and_lease(db)
         assert rows_read(db, "webhook_subscriptions") - before < 100
     assert met(db) == sorted(wanted * 2)
+
+
+@pytest.mark.parametrize("statistics", ["none", "stale", "fresh"])
+def test_no_event_reads_the_subscriptions_of_other_tenants(db, keyring, statistics):
+    force_index_scans(db)
+
+    def publish_and_count_rows_read():
+        with db.transaction():
+            for tenant in (None, "acme"):
+                publish_sealed(db, "a.x", {}, tenant=tenant, producer=Producer(keyring))
+            before = rows_read(db, "webhook_subscriptions")
+            fan_out_and_lease(db)
+            return rows_read(db, "webhook_subscriptions") - before
+
+    wanted = [make_subscription(db, tenant=each) for each in (None, "acme")]
+    if statistics == "stale":
+        db.execute("ANALYZE webhook_subscriptions")
+    for _ in range(2):  # these make the plans
+        publish_and_count_rows_read()
+    db.execute(
+        "INSERT INTO webhook_subscriptions (id, name, endpoint_sealed, endpoint_origin,"
+        " endpoint_masked, tenant, event_type_patterns, types_since)"
+        " SELECT gen_random_uuid(), n, '', 'http://a', 'http://a/', n, ARRAY[pattern],"
+        " now() + interval '1 hour'"
+        " FROM generate_series(1, 100) n, unnest('{%,a.x}'::text[]) pattern"
+    )
+    if statistics == "fresh":
+        db.execute("ANALYZE webhook_subscriptions")
+    assert publish_and_count_rows_read() < 30
+    assert met(db) == sorted(wanted * 3)
 
 
 def test_events_with_and_without_a_tenant_share_a_batch(db, keyring):

@@ -42,6 +42,21 @@ def test_subscription_keeps_its_last_twenty_lists_of_event_types(db):
     assert [each["patterns"] for each in former] == [[str(number)] for number in range(5, 25)]
 
 
+@pytest.mark.parametrize(("whose", "tenant"), [(None, None), ("acme", "acme"), ("*", "acme")])
+def test_turning_off_and_on_is_not_retroactive(db, keyring, whose, tenant):
+    make_subscription(db, tenant=whose)
+    wanted = []
+    for state in ("active", "off", "paused", "off", "active", "off"):
+        edit = "UPDATE webhook_subscriptions SET state = %s, paused_reason = nullif(%s, 'active')"
+        db.execute(edit, (state, state))
+        event = publish(db, "a.x", {}, tenant=tenant, producer=Producer(keyring))
+        wanted += [event] * (state != "off")
+        db.commit()
+    fan_out_and_lease(db)
+    made = db.execute("SELECT event_id FROM webhook_deliveries ORDER BY position").fetchall()
+    assert [id_ for (id_,) in made] == wanted
+
+
 @pytest.mark.slow
 def test_the_search_for_changed_types_reads_no_other_subscription(db, keyring):
     for number in range(500):
