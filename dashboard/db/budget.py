@@ -45,8 +45,7 @@ class PoolOpener:
             self.limit = self.limit or connection_budget.read_connection_limit(conn)
             on_error.pop_all()
         conn.autocommit = False
-        # Never prepare statements: a generic plan touches every partition of the trail, which takes
-        # 80 ms for a year of data. A custom plan touches only the relevant partitions.
+        # Prepare no page's statements: their best plans depend on the tenant and the period.
         if conn.prepare_threshold is not None:  # None tells the fast path that there is a pooler
             conn.prepare_threshold = sys.maxsize
         return conn

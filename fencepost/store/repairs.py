@@ -1,6 +1,5 @@
 """Repairs that every ``migrate`` runs as the owner role. They lock only what needs repair."""
 
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
@@ -21,9 +20,6 @@ _SQL: Final = load_named_statements("repairs.sql")
 
 RESTORE_ADVICE: Final = "if a restore reported errors, repeat it into an empty database"
 BOTH_SCHEMAS_ADVICE: Final = "restore a dump that has both of Fencepost's schemas"
-
-MAX_TRAIL_ROWS_TO_COPY: Final = 50_000
-"""``unpartition_trail`` blocks workers while it copies, so it copies fewer trail rows than this."""
 
 
 def restore_seed_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
@@ -64,27 +60,5 @@ def describe_damage(
 
 
 def list_partitions(conn: Connection[Any]) -> list[str]:
-    """Return the names of the trail's partitions."""
+    """Return the names of the trail's partitions, for the revisions up to 0147."""
     return fetch_column(conn, _SQL.list_partitions)
-
-
-def unpartition_trail(conn: Connection[Any]) -> None:
-    """Turn a partitioned trail into a plain table, once its daily partitions are nearly empty.
-
-    Databases created by 0.4.0 have a partitioned trail. That works, but ``pg_restore --clean``
-    reports errors for any partitioned table.
-    """
-    partitions = list_partitions(conn)
-    if not partitions or fetch_value(conn, _SQL.has_trail_external_dependents):
-        return
-    rows = sum(
-        conn.execute(f"SELECT FROM {name} LIMIT {MAX_TRAIL_ROWS_TO_COPY}".encode()).rowcount
-        for name in partitions
-        if not name.endswith("_default")
-    )
-    if rows < MAX_TRAIL_ROWS_TO_COPY:
-        # If the trail is locked, the next `fencepost migrate` tries again.
-        with suppress(ddl.TableLockedError):
-            ddl.run_transaction_with_retries(
-                conn, partial(conn.execute, _SQL.unpartition_trail), timedelta(seconds=5)
-            )

@@ -113,8 +113,6 @@ def migrate(
             if is_new:
                 compression.save_choice(conn, compress=True)
                 conn.execute(_SQL.mark_installed)
-            if not _list_replication_subscribers(conn, schema):
-                repairs.unpartition_trail(conn)
             installed = objects.list_installed_objects(conn, schema, head_revision())
             own_roles.revoke_former_roles(conn, schema, installed)
     return head_revision()

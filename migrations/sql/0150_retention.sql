@@ -160,8 +160,7 @@ BEGIN
     WITH deleted AS (DELETE FROM webhook_deliveries d WHERE d.event_id = ANY (expired) RETURNING d.id)
     SELECT coalesce(array_agg(d.id ORDER BY d.id), '{}') INTO gone FROM deleted d;
     IF NOT is_oversized THEN
-        -- A join, because "= ANY (gone)" would search every partition of a partitioned trail.
-        DELETE FROM webhook_delivery_attempts a USING unnest(gone) AS g(id) WHERE a.delivery_id = ANY (ARRAY[g.id]);
+        DELETE FROM webhook_delivery_attempts a WHERE a.delivery_id = ANY (gone);
         DELETE FROM webhook_responses r WHERE r.delivery_id = ANY (gone);
     END IF;
     DELETE FROM webhook_fenced_writes f WHERE f.delivery_id = ANY (gone);

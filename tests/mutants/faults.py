@@ -43,6 +43,13 @@ FAULTS: Final = [
             ("a notice is mailed again", "n.reason <> coalesce(n.told, 'recovered')", "true"),
         )
     ),
+    Fault(
+        "an upgrade moves a trail that retention is deleting",
+        "migrations/versions/0147_subscriptions_and_trail.py",
+        " FOR KEY SHARE",
+        "",
+        ("tests/migrations/test_old_trail.py",),
+    ),
     *(
         Fault(
             f"an upgrade {what}",

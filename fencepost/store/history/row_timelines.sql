@@ -1,7 +1,6 @@
 -- Reads the small timeline that a delivery list draws in each of its rows.
 
 -- name: read_timeline_marks
--- The redundant ANY condition lets the planner prune partitions, if the trail is partitioned by day.
 SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
   FROM (SELECT a.*
           FROM unnest(%(ids)s::uuid[]) AS o(id)
@@ -9,7 +8,7 @@ SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
                SELECT a.delivery_id, a.seq, a.state::text, a.created_at AS at,
                       a.http_status_code AS status, a.latency_ms
                  FROM webhook_delivery_attempts a
-                WHERE a.delivery_id = o.id AND a.delivery_id = ANY (%(ids)s)
+                WHERE a.delivery_id = o.id
                 ORDER BY a.seq DESC
                 LIMIT %(newest)s) a
          WHERE a.state IN ('ATTEMPTED', 'DELIVERED', 'FAILED', 'LEASE_EXPIRED', 'RELEASED', 'DLQ')

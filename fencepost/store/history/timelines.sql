@@ -63,14 +63,13 @@ SELECT a.address FROM webhook_delivery_attempts a
                    AND detail @> jsonb_build_object('attempt', %(attempt)s::bigint))
 
 -- name: read_trails
--- The redundant ANY condition lets the planner prune partitions, if the trail is partitioned by day.
 SELECT a.delivery_id, a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM unnest(%(ids)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
        SELECT a.*
          FROM webhook_delivery_attempts a
-        WHERE a.delivery_id = o.id AND a.delivery_id = ANY (%(ids)s)
+        WHERE a.delivery_id = o.id
         ORDER BY a.seq
         LIMIT %(maximum)s) a
  ORDER BY a.delivery_id, a.seq

@@ -156,7 +156,7 @@ def _id_batch_sql_params(batch: IdBatch) -> dict[str, Any]:
 def _find_violations(
     conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]
 ) -> list[RuleViolation]:
-    # Plan each batch separately: a generic plan would visit every partition.
+    # Plan each batch separately: a generic plan cannot know how few rows a range of ids holds.
     return fetch_all(conn, RuleViolation, query, params, prepare=False)
 
 

@@ -8,8 +8,7 @@
 {id} > %(after)s AND {id} <= %(last)s
 
 -- name: id_list_condition
--- The id range is redundant, but lets the planner prune partitions.
-{id} > %(after)s AND {id} <= %(last)s AND {id} = ANY (%(ids)s::uuid[])
+{id} = ANY (%(ids)s::uuid[])
 
 -- name: verify_deliveries
 -- The full join finds both deliveries without a trail and trails without a delivery. It also rules out a nested loop,

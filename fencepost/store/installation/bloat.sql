@@ -1,21 +1,19 @@
 -- name: list_bloated_indexes
 -- An index entry takes 12 bytes plus its columns. A column whose width the role cannot see counts as 32 bytes.
 -- For a partial index, the number of entries is only known as of the last vacuum or analyze.
--- Partitions count as their parent, which has the grants.
-SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::bigint AS bytes,
-       bool_and(CASE WHEN current_setting('server_version_num')::int < %(first_version)s THEN false
-                     ELSE has_table_privilege(coalesce(pg_partition_root(t.oid), t.oid), 'MAINTAIN') END
-                -- Skip a table with an unfinished index: copies could pile up if it is too busy to drop them.
-                AND t.oid NOT IN (SELECT u.table_id FROM webhook_unfinished_indexes u)) AS may_rebuild
+SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes,
+       CASE WHEN current_setting('server_version_num')::int < %(first_version)s THEN false
+            ELSE has_table_privilege(t.oid, 'MAINTAIN') END
+       -- Skip a table with an unfinished index: copies could pile up if it is too busy to drop them.
+       AND t.oid NOT IN (SELECT u.table_id FROM webhook_unfinished_indexes u) AS may_rebuild
   FROM pg_index x
   JOIN pg_class i ON i.oid = x.indexrelid
   JOIN pg_class t ON t.oid = x.indrelid
-  JOIN pg_class root ON root.oid = coalesce(pg_partition_root(i.oid), i.oid)
   JOIN pg_am m ON m.oid = i.relam AND m.amname = 'btree'
  CROSS JOIN LATERAL (
        SELECT pg_relation_size(x.indexrelid) AS bytes,
               greatest(i.reltuples, CASE WHEN x.indpred IS NULL THEN pg_stat_get_live_tuples(t.oid) END) AS entries
-        WHERE (SELECT r.relname FROM pg_class r WHERE r.oid = coalesce(pg_partition_root(t.oid), t.oid)) = ANY (%(ours)s)
+        WHERE t.relname = ANY (%(ours)s)
        OFFSET 0) s
  WHERE t.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())
    AND i.relkind = 'i' AND x.indisvalid
@@ -25,7 +23,6 @@ SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::
                         WHERE (p.schemaname, p.tablename, p.attname)
                               = (current_schema(), t.relname, a.attname)), 32)) / 8.0)
               FROM pg_attribute a WHERE a.attrelid = i.oid) END
- GROUP BY root.relname
  ORDER BY bytes DESC, name
 
 -- name: has_unfinished_index

@@ -98,7 +98,7 @@ SELECT to_regclass('django_migrations') IS NOT NULL AND to_regclass('alembic_ver
 SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
   FROM pg_stat_user_tables s
  WHERE s.schemaname = current_schema()
-   AND (SELECT r.relname FROM pg_class r WHERE r.oid = coalesce(pg_partition_root(s.relid), s.relid)) = ANY (%(ours)s)
+   AND s.relname = ANY (%(ours)s)
    AND s.n_dead_tup > %(maximum)s + s.n_live_tup / 2
  ORDER BY s.n_dead_tup DESC;
 

@@ -15,7 +15,7 @@ SELECT obj_description(c.oid, 'pg_class') = 'fencepost.testing'
 -- name: list_tables_of_events
 SELECT c.relname::text
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
- WHERE n.nspname = current_schema() AND c.relkind IN ('r', 'p') AND NOT c.relispartition
+ WHERE n.nspname = current_schema() AND c.relkind = 'r'
    AND c.relowner = {our_owner}   -- the application may have tables in this schema
    AND (c.relname = 'webhook_events'
         OR EXISTS (SELECT FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attname IN ('event_id', 'delivery_id')))

@@ -156,7 +156,6 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
 -- name: read_dlq_group_samples
 -- For the example delivery of each dead letter group:
 -- its last error message, and whether its subscription still exists.
--- The trail lookup repeats the list of ids so that the planner can prune the trail's daily partitions.
 SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed,
        f.error_message AS said
   FROM webhook_deliveries d
@@ -164,7 +163,7 @@ SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id 
   LEFT JOIN LATERAL (
        SELECT a.error_message
          FROM webhook_delivery_attempts a
-        WHERE a.delivery_id = d.id AND a.delivery_id = ANY (%(ids)s) AND a.state IN ('FAILED', 'LEASE_EXPIRED')
+        WHERE a.delivery_id = d.id AND a.state IN ('FAILED', 'LEASE_EXPIRED')
         ORDER BY a.seq DESC
         LIMIT 1) f ON true
  WHERE d.id = ANY (%(ids)s)

@@ -114,7 +114,6 @@ SELECT d.subscription_id, d.last_error AS error,
 
 -- name: read_first_attempt_times
 -- Read the first attempts from the trail, because first_attempt_at moves forward while a delivery is overdue.
--- The ids are listed so that the planner can prune the trail's partitions.
 SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
  WHERE a.delivery_id = ANY (%(ids)s) AND a.state = 'ATTEMPTED'
  GROUP BY a.delivery_id

@@ -10,10 +10,8 @@ import psycopg
 import pytest
 
 from fencepost.errors import SchemaError
-from fencepost.store import repairs
 from fencepost.store.health import alerts
 from fencepost.store.installation import ddl
-from fencepost.store.repairs import list_partitions
 from fencepost.store.schema import head_revision, migrate
 from fencepost.store.sending import fanout
 from fencepost.worker import loop
@@ -64,10 +62,7 @@ def test_long_open_transaction_blocks_no_delivery_rollup_or_migrate(guest, url):
         eventually(lambda: run(url, counted) == [True])
 
 
-def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
-    guest, empty_url, monkeypatch
-):
-    monkeypatch.setattr(repairs, "MAX_TRAIL_ROWS_TO_COPY", 1)
+def test_upgrade_yields_to_open_transactions_and_its_old_trail_expires(guest, empty_url):
     url, dump = empty_url, Dump("0.4.0")  # the last release that made daily partitions
     dump.restore(url)
     run(url, INVOICES)
@@ -83,7 +78,7 @@ def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
     (dumped_at,) = run(url, "SELECT max(created_at) FROM webhook_delivery_attempts")
     old_rows = "SELECT seq FROM webhook_delivery_attempts WHERE created_at <= %s"
     unfinished = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
-    with Tunnel() as tunnel, Application(url), psycopg.connect(url, autocommit=True) as conn:
+    with Tunnel() as tunnel, Application(url):
         chosen = dump.settings(tunnel)
         guest.confirm(url, **chosen)
         guest.command(url, "subscription", "resume", "gone", **chosen)
@@ -94,8 +89,6 @@ def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
         move_clock(url, 40 * 24)
         with guest.worker(url, **chosen):
             eventually(lambda: not run(url, old_rows, dumped_at))
-            assert list_partitions(conn)
-            eventually(lambda: migrate(url) and not list_partitions(conn))
         guest.command(url, "verify", **chosen)
 
 
