@@ -6,6 +6,21 @@ ALTER TABLE webhook_subscriptions RENAME next_state TO state;
 ALTER TABLE webhook_subscriptions RENAME next_patterns TO event_type_patterns;
 ALTER TABLE webhook_subscriptions RENAME next_former_types TO former_types;
 
+-- From version 18 on, NOT NULL is a constraint that is named after its column.
+ALTER TABLE webhook_subscriptions ALTER old_state DROP NOT NULL, ALTER old_patterns DROP NOT NULL;
+DO $$
+DECLARE
+    renaming text;
+BEGIN
+    FOR renaming IN
+        SELECT format('ALTER TABLE webhook_subscriptions RENAME CONSTRAINT %I TO webhook_subscriptions_%s_not_null', c.conname, a.attname)
+          FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND ARRAY[a.attnum] = c.conkey
+         WHERE c.conrelid = 'webhook_subscriptions'::regclass AND c.conname ^@ 'webhook_subscriptions_next_'
+    LOOP
+        EXECUTE renaming;
+    END LOOP;
+END $$;
+
 DROP FUNCTION webhook_fill_next_columns CASCADE;
 DROP FUNCTION webhook_keep_off CASCADE;
 
