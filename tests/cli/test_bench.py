@@ -96,6 +96,27 @@ def test_the_parts_with_customers_have_their_figures(bench: Commands) -> None:
 
 
 @pytest.mark.release
+def test_the_parts_with_limits_publishing_and_bulk_interfaces_have_their_figures(bench):
+    names = ("ordered", "limited", "http-20", "publish", "bulk")
+    options = ("--tenants=3", "--seconds=0.3", "--deliveries=300", "--connections=2")
+    result = bench.run("bench", *(f"--part={name}" for name in names), *options, "--json")
+    found = json.loads(result.stdout)
+    assert found["invariants"] == {}
+    assert found["cpu_multiples"].keys() == {"ordered", "limited", "http-20"}
+    assert max(found["publish"].values()) > 0
+    assert found["bulk"]["exporting 300 deliveries, seconds"] > 0
+
+
+@pytest.mark.release
+def test_the_ceilings_part_measures_each_serial_step(bench):
+    result = bench.run("bench", "--part=ceilings", "--tenants=3", "--deliveries=500", "--json")
+    found = json.loads(result.stdout)["ceilings"]
+    assert len(found) == 6
+    for step, ceiling in found.items():
+        assert ceiling["per_second"] == pytest.approx(1e6 / ceiling["cpu_us"]), step
+
+
+@pytest.mark.release
 def test_the_relay_part_has_its_figures(bench):
     options = ("--tenants=3", "--seconds=0.3", "--deliveries=30")
     found = json.loads(bench.run("bench", "--part=relay", *options, "--json").stdout)
