@@ -1,8 +1,19 @@
 DROP TABLE webhook_idempotency_keys;
 DROP FUNCTION webhook_mirror_key;
 ALTER TABLE webhook_tenant_idempotency_keys RENAME TO webhook_idempotency_keys;
-ALTER TABLE webhook_idempotency_keys RENAME CONSTRAINT webhook_tenant_idempotency_keys_pkey TO webhook_idempotency_keys_pkey;
 ALTER TABLE webhook_idempotency_keys ALTER tenant SET DEFAULT '';
+
+-- The primary key, and since PostgreSQL 18 each NOT NULL, has the table's name in its own.
+DO $$
+DECLARE
+    former text;
+BEGIN
+    FOR former IN
+        SELECT conname FROM pg_constraint WHERE conrelid = 'webhook_idempotency_keys'::regclass AND conname ^@ 'webhook_tenant_'
+    LOOP
+        EXECUTE format('ALTER TABLE webhook_idempotency_keys RENAME CONSTRAINT %I TO %I', former, replace(former, 'webhook_tenant_', 'webhook_'));
+    END LOOP;
+END $$;
 
 -- For the programs of 0.8.0 until the last step, with the table's rights. Their fan-out finds a row by its ctid.
 CREATE VIEW webhook_tenant_idempotency_keys AS

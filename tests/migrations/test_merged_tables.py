@@ -29,6 +29,8 @@ OLD_KEYS = """
     SELECT key, '', event_id, mac FROM webhook_idempotency_keys
     UNION ALL SELECT key, tenant, event_id, mac FROM webhook_tenant_idempotency_keys"""
 KEYS = "SELECT key, tenant, event_id, mac FROM webhook_idempotency_keys"
+CONSTRAINTS = """
+    SELECT conname FROM pg_constraint WHERE conrelid = 'webhook_idempotency_keys'::regclass"""
 WAITING = "SELECT id, event_id, tenant, payload, created_at FROM {} ORDER BY id"
 MAY_FAN_OUT = "SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))"
 IS_BLOCKED = "SELECT pg_blocking_pids(%s) <> '{}'"
@@ -139,6 +141,9 @@ def test_keys_and_waiting_events_survive_writes_and_interruptions_at_each_step(
         assert {type(each) for each in batches[:2]} == {str}  # the keys
         assert {type(each) for each in batches[-2:]} == {int}  # the outbox
         assert read_keys(conn, KEYS) == writers.keys
+        names = fetch_column(conn, CONSTRAINTS)
+        assert names
+        assert all(name.startswith("webhook_idempotency_keys_") for name in names)
         now_waiting = conn.execute(WAITING.format("webhook_tenant_outbox")).fetchall()
         assert now_waiting[: len(waiting)] == waiting
         assert {row[1] for row in now_waiting[len(waiting) :]} == set(writers.published)
