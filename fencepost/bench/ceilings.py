@@ -77,7 +77,7 @@ def _open_incident(run: LifetimeRun) -> None:
     with recording_receiver(is_down=True) as receiver:
         subscribe_tenants(run.to.db, {_TENANT: receiver.url})
         run.conn.execute(_SQL.publish_payloads, {"tenant": _TENANT, "payloads": [b"{}"]})
-        run.worker.pool.wait_until("an incident", lambda: fetch_value(run.conn, _SQL.has_incident))
+        _wait_while(run, "an incident", run.conn, _SQL.has_no_incident)
         run.to.db.run_fencepost_cli("tenant", "pause", _TENANT)
 
 
@@ -143,7 +143,9 @@ def _fan_out_backlog(run: LifetimeRun, backlog: Mapping[str, object]) -> float:
 def _relay_backlog(run: LifetimeRun, backlog: Mapping[str, object]) -> float:
     with running_source_database(run.to.db) as (url, source):
         run.to.db.run_fencepost_cli("source", "add", "bench", url)
-        run.worker.pool.wait_until("a lease", lambda: fetch_value(run.conn, _SQL.are_sources_read))
+        run.worker.pool.wait_until(
+            "a lease", lambda: bool(fetch_value(run.conn, _SQL.are_sources_read))
+        )
         before = stages.read_cpu_seconds_of("relay", run.worker, run.conn, source)
         source.execute(_SQL.fill_source_outbox, {**backlog, "is_kept": False})
         _wait_while(run, "the relay", source, _SQL.has_rows_waiting_in_source)

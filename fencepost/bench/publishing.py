@@ -17,16 +17,17 @@ from fencepost.errors import SettingsError
 from fencepost.store.pooling import server_pid
 
 _ROUNDS: Final = 5  # short turns, since a shared machine's speed fluctuates
-_CASES: Final[dict[str, tuple[PublishMethod, dict[str, bool]]]] = {
+_TRANSACTIONS: Final[tuple[tuple[str, PublishMethod, bool], ...]] = (
+    ("an invoice alone", "invoice", True),
+    ("with an event by SQL", "sql", True),
+    ("with an event, a key and a reference by SQL", "sql", False),
+    ("with an event by publish()", "python", True),
+    ("with an event, a key and a reference by publish()", "python", False),
+)
+_CASES: Final = {
     f"{what}{where}, PostgreSQL's CPU in ms": (way, {"is_bare": is_bare, "reconnects": reconnects})
     for where, reconnects in (("", False), (", on a new connection", True))
-    for what, way, is_bare in (
-        ("an invoice alone", "invoice", True),
-        ("with an event by SQL", "sql", True),
-        ("with an event, a key and a reference by SQL", "sql", False),
-        ("with an event by publish()", "python", True),
-        ("with an event, a key and a reference by publish()", "python", False),
-    )
+    for what, way, is_bare in _TRANSACTIONS
 }
 
 

@@ -257,8 +257,8 @@ VACUUM (PARALLEL 0, TRUNCATE false) {tables};
 -- name: analyze_tables
 ANALYZE {tables};
 
--- name: has_incident
-SELECT EXISTS (SELECT FROM webhook_incidents);
+-- name: has_no_incident
+SELECT NOT EXISTS (SELECT FROM webhook_incidents);
 
 -- name: rewind_statistics
 -- The scans for event types follow an hour behind at most. With shorter lags, each of them reads all events.
