@@ -168,6 +168,11 @@ s.retry_preset = 'three-days'
 -- Of tenant n. Removing a tenant ends its pause.
 n.paused_reason IS NOT NULL
 
+-- name: endpoint_version(now)
+-- Of subscription s, as in webhook_fan_out. It changes with every write to s or its secrets, and when a secret expires.
+concat(s.xmin, ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
+                      WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > {now})))
+
 -- name: has_paused_tenant
 (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
 

@@ -388,6 +388,13 @@ FAULTS: Final = [
         (_WORKER_FAULTS,),
     ),
     Fault(
+        "a cached endpoint hides its tenant's pause",
+        "fencepost/store/sending/leases.sql",
+        "n.id = s.tenant AND {is_tenant_paused}))",
+        "false))",
+        (TENANT_CLAIMS,),
+    ),
+    Fault(
         "a paused tenant is sent what was claimed before",
         "worker/sending/prepare.py",
         "if sealed.is_tenant_paused:",

@@ -15,6 +15,7 @@ from fencepost.store.sending.fanout import FanOutResult
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
     SealedEndpoint,
+    read_endpoint_versions,
     read_endpoints_by_subscription,
     read_sealed_payloads,
     record_attempt_starts,
@@ -219,11 +220,12 @@ class DeliveryStarter:
                 )
                 subscriptions = {claimed.subscription_id for claimed in claims}
                 began = self._clock()
-                endpoints = read_endpoints_by_subscription(conn, subscriptions)
+                versions = read_endpoint_versions(conn, subscriptions)
                 self._in_flight.record_round_trip(self._clock() - began)
             else:
                 payloads = prefetched.payloads
-                endpoints = self._endpoints.get_endpoints(conn, prefetched.endpoint_versions)
+                versions = prefetched.endpoint_versions
+            endpoints = self._endpoints.get_endpoints(conn, versions)
             with self._prepare_lock:
                 claims = self._payloads.reserve_and_load_payloads(conn, claims, payloads, endpoints)
                 ready, settlements = self._preparer.prepare_deliveries(

@@ -812,6 +812,14 @@ def read_sealed_payloads(
     return {row.event_id: row for row in rows}
 
 
+def read_endpoint_versions(
+    conn: Connection[Any], subscription_ids: Collection[UUID]
+) -> dict[UUID, str]:
+    """Read for each subscription a text that changes whenever its ``SealedEndpoint`` does."""
+    params = {"subscription_ids": encode_uuid_array(subscription_ids)}
+    return dict(fetch_all_with_raw_cursor(conn, _SQL.read_endpoint_versions, params, tuple_row))
+
+
 def read_endpoints_by_subscription(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, SealedEndpoint]:

@@ -933,6 +933,13 @@ SELECT m.event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.trace
   LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = m.event_id OFFSET 0) p ON true
  WHERE e.id = m.event_id
 
+-- name: read_endpoint_versions
+-- A tenant may have been paused since the claim, so each pause makes a version too.
+SELECT s.id, concat({endpoint_version(t.now)}, (SELECT n.xmin FROM webhook_tenants n WHERE n.id = s.tenant AND {is_tenant_paused}))
+  FROM (SELECT unnest(%(subscription_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
+  JOIN webhook_subscriptions s ON s.id = i.id
+ CROSS JOIN (SELECT fencepost_now() AS now) t;
+
 -- name: read_endpoints
 SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed,
        s.certificate_sealed, {option_columns},

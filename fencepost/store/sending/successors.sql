@@ -16,10 +16,7 @@ rooms AS MATERIALIZED (
            SELECT f.subscription_id, f.room, s.ordered AS is_ordered, s.resumed_at, n.resumed_at AS tenant_resumed_at,
                   array_position(%(live_subscriptions)s::uuid[], s.id) AS live,
                   spare.own = 0 AS is_full, spare.of_tenant = 0 AS is_tenant_full,
-                  -- As in webhook_fan_out.
-                  concat(s.xmin, ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
-                                        WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > t.now)))
-                  AS endpoint_version
+                  {endpoint_version(t.now)} AS endpoint_version
              FROM (SELECT s.xmin, s.* FROM webhook_subscriptions s WHERE s.id = f.subscription_id OFFSET 0) s
              LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
              -- The deliveries that have just ended still count, because this is the statement's snapshot.

@@ -21,10 +21,12 @@ from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     claim_due_deliveries,
     find_first_live_positions,
+    read_endpoint_versions,
 )
 from fencepost.worker.sending.in_flight import LeaseRegistry
 from fencepost.worker.sending.prepare import DeliveryPreparer
 from fencepost.worker.sending.shares import AdaptiveConcurrencyLimits
+from fencepost.worker.sending.start import SealedEndpointCache
 from fencepost.worker.sending.turns import FULL_TURN, SHORT_TURN
 from support import factories
 from support.factories import make_deliveries, make_subscription, refuse, stop_time
@@ -457,6 +459,22 @@ def test_a_pause_between_claim_and_request_uses_no_attempt(own, preparer):
     change(own, "paused_reason = 'unpaid'")
     ready, (released,) = prepare_claimed(preparer, own, claimed)
     assert (ready, released.cause, released.reason) == ([], Cause.RELEASE, "tenant_paused")
+
+
+def test_a_cached_endpoint_is_read_again_only_after_an_edit_or_its_tenants_pause(own):
+    id_ = make_subscription(own, tenant="acme")
+    cache = SealedEndpointCache()
+
+    def read():
+        return cache.get_endpoints(own, read_endpoint_versions(own, [id_]))[id_]
+
+    assert read() is read()
+    change(own, "paused_reason = 'unpaid'")
+    assert read().is_tenant_paused
+    change(own, "paused_reason = NULL")
+    assert not read().is_tenant_paused
+    own.execute("UPDATE webhook_subscriptions SET http_method = 'PUT'")
+    assert read().http_method == "PUT"
 
 
 def test_a_removed_tenant_is_dead_lettered_despite_its_pause_and_limits(own, preparer):
