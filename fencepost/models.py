@@ -380,7 +380,7 @@ class Event:
     @property
     def is_encrypted(self) -> bool:
         """Whether the payload is encrypted yet. ``sealed_by`` may name the fan-out in advance."""
-        return self.is_fanned_out if self.sealed_by == "fan-out" else self.sealed_by is not None
+        return self.is_fanned_out or self.sealed_by != "fan-out"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -193,15 +193,12 @@ def publish_event_batch(
     database = connections.database_cache_key(connection)
     producer = _load_keys_and_get_producer(producer, run, database)
     _validate_events(events, producer, run)
-    use_simple_sql = all(map(_can_use_simple_sql, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
-    if not use_simple_sql and len(events) > _MAX_EVENTS_PER_STATEMENT:
+    if len(events) > _MAX_EVENTS_PER_STATEMENT:
         for row in run(_SQL.find_refused_event, _tenant_and_subscription_params(events)):
             raise_if_event_refused(row, total=len(events))
-    statement = (
-        _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_with_options
-    )
+    statement = _with_trace(_SQL.publish_event_batch, trace)
     published: list[Published] = []
     for start in range(0, len(events), _MAX_EVENTS_PER_STATEMENT):
         batch = [
@@ -303,15 +300,21 @@ def publish_test_to_subscription(
 
 
 def publish_internal_events(
-    connection: AnyConnection, events: Sequence[tuple[str, object]], *, producer: Producer
+    connection: AnyConnection,
+    events: Sequence[tuple[str, object]],
+    *,
+    producer: Producer,
+    addressed: Sequence[tuple[str, object, UUID]] = (),
 ) -> None:
     """Publish Fencepost's own events, as (type, payload) pairs. Requires the worker's role.
 
     Only subscriptions that explicitly list ``fencepost.`` types receive them; ``*`` does not match.
+    Each of ``addressed`` also names the one subscription of a tenant that it goes to.
     """
+    unaddressed = [(event_type, payload, None) for event_type, payload in events]
     new_events = [
-        NewEvent(event_type, encode_payload(payload, JSON_CONTENT_TYPE))
-        for event_type, payload in events
+        NewEvent(event_type, encode_payload(payload, JSON_CONTENT_TYPE), subscription=subscription)
+        for event_type, payload, subscription in (*unaddressed, *addressed)
     ]
     parameters = _sql_params_for_batch([producer.seal(event) for event in new_events], producer)
     run = _make_statement_runner(connection, producer)
@@ -502,19 +505,15 @@ def _qualify_sql_with_schema(statement: str, schema: str) -> str:
     return statement.replace("{schema}", quoted)
 
 
-def _can_use_simple_sql(event: NewEvent) -> bool:
-    """Return whether an event has no tenant, subscription or refs, and so can use simpler SQL."""
-    return event.tenant is None and event.subscription is None and not event.refs
+def _with_trace(statement: str, trace: Trace | None) -> str:
+    return statement if trace is None else statement.replace("%(node)s", _SQL.node_with_trace)
 
 
 def _build_publish_statement(
     event: NewEvent, producer: Producer, trace: Trace | None
 ) -> tuple[str, connections.NamedSqlParameters]:
-    statement = (
-        _SQL.publish_sealed if _can_use_simple_sql(event) else _SQL.publish_sealed_with_options
-    )
     parameters = _sql_params_for_event(producer.seal(event), producer, trace)
-    return statement, parameters
+    return _with_trace(_SQL.publish_event, trace), parameters
 
 
 def _given_or_current_trace(traceparent: str | None, tracestate: str | None) -> Trace | None:

@@ -87,7 +87,6 @@ CREATE FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_s
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
-    new_id CONSTANT uuid := fencepost_uuid7(moment);
     state CONSTANT text := CASE WHEN s.removed_at IS NOT NULL THEN 'removed' ELSE s.state END;
     body bytea;
 BEGIN
@@ -99,9 +98,8 @@ BEGIN
         'endpoint', jsonb_build_object(
             'id', s.id, 'version', s.version, 'name', s.name, 'url', s.endpoint_masked, 'state', state,
             'event_types', s.event_types, 'managed', s.managed, 'metadata', s.metadata)))::text, 'UTF8');
-    INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at)
-    VALUES (new_id, event_type, 'application/json', octet_length(body), 'fencepost', 'fan-out', moment);
-    INSERT INTO webhook_tenant_outbox (event_id, payload, created_at) VALUES (new_id, body, moment);
+    PERFORM fencepost_insert_events(
+        'fencepost', moment, fencepost_uuid7(moment), event_type, 'application/json', octet_length(body), payload => body);
 END $$;
 
 CREATE FUNCTION webhook_tell_of_endpoint() RETURNS trigger

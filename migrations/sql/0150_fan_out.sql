@@ -37,7 +37,6 @@ DECLARE
     held_types text[];
     may_defer boolean;
     discarded uuid[];
-    unmarked uuid[];
     keys text[];   -- by the events' places
     key_tenants text[];
 BEGIN
@@ -165,17 +164,12 @@ BEGIN
         INSERT INTO webhook_payloads (event_id, key_id, sealed)
         SELECT * FROM (SELECT unnest(event_ids), unnest(key_ids), unnest(payloads)) AS i(id, key_id, sealed)
          WHERE i.sealed IS NOT NULL;
-
-        SELECT array_agg(i.id) FILTER (WHERE e.sealed_by IS NULL),
-               array_agg(CASE WHEN i.mac IS NOT NULL THEN e.idempotency_key END),
-               array_agg(coalesce(e.tenant, ''))
-          INTO unmarked, keys, key_tenants
-          FROM (SELECT unnest(event_ids), unnest(macs)) AS i(id, mac)
-          LEFT JOIN LATERAL (SELECT e.sealed_by, e.tenant, e.idempotency_key
-                               FROM webhook_events e WHERE e.id = i.id OFFSET 0) e ON true;
     END IF;
-    IF unmarked IS NOT NULL THEN
-        UPDATE webhook_events e SET sealed_by = 'fan-out' WHERE e.id = ANY (unmarked);
+    IF num_nonnulls(VARIADIC macs) > 0 THEN
+        SELECT array_agg(CASE WHEN i.mac IS NOT NULL THEN e.idempotency_key END), array_agg(coalesce(e.tenant, ''))
+          INTO keys, key_tenants
+          FROM (SELECT unnest(event_ids), unnest(macs)) AS i(id, mac)
+          LEFT JOIN LATERAL (SELECT e.tenant, e.idempotency_key FROM webhook_events e WHERE e.id = i.id OFFSET 0) e ON true;
     END IF;
     -- The MAC lets a later publish detect a different payload under the same idempotency key. With a join on the key or
     -- a plain condition on the tenant, a plan that was made for an empty table could read all keys, or all of a tenant's.

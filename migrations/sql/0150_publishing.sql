@@ -10,6 +10,7 @@ CREATE FUNCTION webhook_publish_calls(
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
+    refusals text[];
     most_bytes integer;
     is_served boolean;
     checked uuid;
@@ -25,6 +26,9 @@ BEGIN
         RETURN;
     END IF;
 
+    IF num_nonnulls(VARIADIC tenants) > 0 THEN
+        refusals := fencepost_address_faults(tenants, NULL, NULL);
+    END IF;
     -- A loop of small statements, because starting a large one costs more than a lone call's work.
     FOR n IN 1 .. cardinality(event_ids) LOOP
         IF token_ids[n] IS DISTINCT FROM checked THEN
@@ -34,30 +38,18 @@ BEGIN
         END IF;
         CONTINUE WHEN is_allowed IS NOT TRUE
                    OR checked_tenant IS NOT NULL AND tenants[n] IS DISTINCT FROM checked_tenant
+                   OR refusals[n] IS NOT NULL
                    OR sizes[n] > most_bytes
                    OR content_types[n] ~ '[^ -~]';   -- it becomes a header
-        IF tenants[n] IS NOT NULL THEN
-            CONTINUE WHEN fencepost_address_fault(tenants[n], NULL, NULL) IS NOT NULL;
-        END IF;
         IF idempotency_keys[n] IS NOT NULL THEN
-            INSERT INTO webhook_idempotency_keys (key, tenant, event_id, mac)
-            VALUES (idempotency_keys[n], coalesce(tenants[n], ''), event_ids[n], macs[n]) ON CONFLICT DO NOTHING;
-            CONTINUE WHEN NOT FOUND;
+            CONTINUE WHEN (fencepost_take_key(idempotency_keys[n], tenants[n], event_ids[n], macs[n])).first_id IS NOT NULL;
         END IF;
         places := places || n;
     END LOOP;
-
-    INSERT INTO webhook_events
-           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant,
-            traceparent, tracestate, created_at)
-    SELECT event_ids[n], event_types[n], content_types[n], sizes[n], idempotency_keys[n], at_node, 'producer', tenants[n],
-           left(traceparents[n], 55), nullif(split_part(traceparents[n], E'\n', 2), ''), moment
-      FROM unnest(places) n;
-    INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT event_ids[n], key_ids[n], payloads[n] FROM unnest(places) n;
-    IF num_nonnulls(VARIADIC refs) > 0 THEN
-        INSERT INTO webhook_references (event_id, sealed) SELECT event_ids[n], refs[n] FROM unnest(places) n WHERE refs[n] IS NOT NULL;
-    END IF;
-    INSERT INTO webhook_tenant_outbox (event_id, tenant, created_at) SELECT event_ids[n], tenants[n], moment FROM unnest(places) n;
+    PERFORM fencepost_insert_events(
+        at_node, moment, places => places, event_ids => event_ids, event_types => event_types, content_types => content_types,
+        sizes => sizes::integer[], key_ids => key_ids, payloads => payloads, idempotency_keys => idempotency_keys,
+        tenants => tenants, refs => refs, traces => traceparents);
 END
 $$;
 
@@ -75,21 +67,15 @@ CREATE OR REPLACE FUNCTION webhook_relay_events(
 #variable_conflict use_variable
 DECLARE
     max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
+    refusals CONSTANT text[] := fencepost_address_faults(tenants, subscriptions, NULL);
     taken integer[] := ARRAY(SELECT generate_series(1, cardinality(event_ids)));
 BEGIN
     FOR place, is_alike, first_mac, refusal IN
-        WITH faults AS MATERIALIZED (
-            SELECT * FROM (SELECT a.*, fencepost_address_fault(a.tenant, a.subscription, NULL) AS fault
-                             FROM (SELECT DISTINCT * FROM unnest(tenants, subscriptions)) a(tenant, subscription) OFFSET 0) a
-             WHERE a.fault IS NOT NULL
-        ),
-        checked AS (
+        WITH checked AS (
             SELECT r.n, r.key, r.tenant, (SELECT true FROM webhook_events e WHERE e.id = r.id) IS TRUE AS is_stored,
-                   coalesce(fencepost_event_fault(r.type, r.content_type, r.key, r.size, max_bytes, false),
-                            (SELECT f.fault FROM faults f
-                              WHERE (f.tenant, f.subscription) IS NOT DISTINCT FROM (r.tenant, r.subscription))) AS fault
-              FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, tenants, subscriptions)
-                   WITH ORDINALITY AS r(id, type, content_type, key, size, tenant, subscription, n)
+                   coalesce(fencepost_event_fault(r.type, r.content_type, r.key, r.size, max_bytes, false), refusals[r.n]) AS fault
+              FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, tenants)
+                   WITH ORDINALITY AS r(id, type, content_type, key, size, tenant, n)
             OFFSET 0
         )
         SELECT c.n, c.is_stored, (SELECT k.mac FROM webhook_idempotency_keys k WHERE k.key = c.key AND k.tenant = c.tenant),
@@ -101,21 +87,13 @@ BEGIN
     END LOOP;
     IF taken = '{}' THEN
         RETURN;
-    ELSIF cardinality(taken) < cardinality(event_ids) THEN
-        SELECT array_agg(event_ids[n]), array_agg(event_types[n]), array_agg(content_types[n]), array_agg(idempotency_keys[n]),
-               array_agg(payload_bytes[n]), array_agg(key_ids[n]), array_agg(sealed[n]), array_agg(macs[n]), array_agg(tenants[n]),
-               array_agg(subscriptions[n]), array_agg(sealed_refs[n]), array_agg(published_at[n]), array_agg(traceparents[n])
-          INTO event_ids, event_types, content_types, idempotency_keys,
-               payload_bytes, key_ids, sealed, macs, tenants,
-               subscriptions, sealed_refs, published_at, traceparents
-          FROM unnest(taken) n;
     END IF;
 
     FOR place, is_alike, first_mac, refusal IN
-        SELECT taken[t.place], t.is_alike, t.first_mac, t.refusal
-          FROM fencepost_take_in_for(
-                   event_ids, event_types, content_types, idempotency_keys, payload_bytes, '{}', key_ids, sealed,
-                   macs, at_node, tenants, subscriptions, '{}', sealed_refs, false, published_at, traceparents) t
+        SELECT t.place, t.is_alike, t.first_mac, t.refusal
+          FROM fencepost_publish_batch(
+                   event_ids, event_types, content_types, idempotency_keys, payload_bytes, key_ids, sealed, macs, at_node,
+                   tenants, sealed_refs, subscriptions, taken, traceparents, published_at) t
          WHERE t.is_duplicate OR t.refusal IS NOT NULL
     LOOP
         IF refusal IS NOT NULL THEN   -- a removal has committed since the check, and nothing was written
@@ -124,3 +102,52 @@ BEGIN
         RETURN NEXT;
     END LOOP;
 END $$;
+
+CREATE OR REPLACE FUNCTION webhook_publish_test(
+    event_id uuid, event_type text, content_type text, payload_bytes integer, key_id text, sealed bytea, node text,
+    subscription_id uuid) RETURNS uuid
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path FROM CURRENT
+    AS $$
+DECLARE
+    bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
+    max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
+    for_tenant CONSTANT text := coalesce(bound, (SELECT nullif(s.tenant, '*') FROM webhook_subscriptions s WHERE s.id = subscription_id));
+    fault CONSTANT text := coalesce(
+        CASE WHEN subscription_id IS NULL THEN 'subscription_id must not be null'
+             WHEN event_id IS NULL THEN 'event_id must not be null' END,
+        fencepost_event_fault(event_type, content_type, NULL, payload_bytes, max_bytes, true),
+        fencepost_sealing_fault(payload_bytes, key_id, sealed),
+        fencepost_node_fault(node),
+        CASE WHEN for_tenant IS NOT NULL THEN fencepost_address_fault(for_tenant, subscription_id, bound) END);
+BEGIN
+    IF fault IS NOT NULL THEN
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
+    END IF;
+    RETURN fencepost_insert_events(
+        node, fencepost_now(), event_id, event_type, content_type, payload_bytes,
+        tenant => for_tenant, subscription => subscription_id, payload => sealed, key_id => key_id);
+END $$;
+
+DROP FUNCTION webhook_publish_own;
+CREATE FUNCTION webhook_publish_own(
+    event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], subscriptions uuid[], at_node text)
+    RETURNS void
+    LANGUAGE sql SECURITY DEFINER
+    SET search_path FROM CURRENT
+    AS $$
+SELECT fencepost_insert_events(
+           at_node, fencepost_now(), places => coalesce(array_agg(i.n::integer ORDER BY i.id) FILTER (WHERE a.is_allowed), '{}'),
+           event_ids => event_ids, event_types => event_types, content_types => array_agg('application/json'::text),
+           sizes => payload_bytes, key_ids => key_ids, payloads => sealed,
+           tenants => array_agg(s.tenant COLLATE "default" ORDER BY i.n), subscriptions => subscriptions)
+  FROM unnest(event_ids, event_types, subscriptions) WITH ORDINALITY AS i(id, event_type, subscription, n)
+  LEFT JOIN (SELECT id, tenant FROM webhook_subscriptions WHERE tenant <> '*' AND removed_at IS NULL) s ON s.id = i.subscription
+ CROSS JOIN LATERAL (SELECT i.subscription IS NULL AND i.event_type LIKE 'fencepost.%'
+                            OR s.id IS NOT NULL AND i.event_type LIKE 'fencepost.endpoint.%' AS is_allowed) a
+$$;
+
+DROP FUNCTION webhook_publish_notices;
+DROP FUNCTION fencepost_take_in;
+DROP FUNCTION fencepost_take_in_event;
+DROP FUNCTION fencepost_take_in_for;

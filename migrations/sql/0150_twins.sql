@@ -28,5 +28,6 @@ SELECT set_config('fencepost.next_position', nextval('webhook_outbox_id_seq')::t
 ALTER TABLE webhook_tenant_outbox ALTER id DROP DEFAULT;
 DROP TABLE webhook_outbox;
 DROP FUNCTION webhook_forward_outbox_row;
+DROP TRIGGER webhook_durable ON webhook_tenant_outbox;
 ALTER TABLE webhook_tenant_outbox ALTER id ADD GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME webhook_outbox_id_seq);
 SELECT setval('webhook_outbox_id_seq', current_setting('fencepost.next_position')::bigint, false);

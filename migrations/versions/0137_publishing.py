@@ -1,5 +1,7 @@
 """Sources keep rows, a new tenant's id has no space around it, and SQL compares repeated payloads.
 
+The functions that applications call insert their events through one function.
+
 Locks: the sources' rows, and ACCESS EXCLUSIVE on events for a catalog change.
 """
 

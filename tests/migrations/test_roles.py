@@ -146,7 +146,7 @@ def test_each_role_may_execute_only_its_listed_security_definer_functions(
             "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
             "webhook_is_restored",
             "webhook_oldest_transaction",
-            "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
+            "webhook_publish_own", "webhook_erase_removed",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
             "webhook_prune_tokens", "webhook_correct_future_times",
             "webhook_relay_events", "webhook_drop_unfinished_index", "webhook_withdraw_stopped",

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from mutants.mutant import HISTORIES, INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
 _ACCOUNT: Final = "tests/dashboard/test_missing_events.py"
+_AS_BEFORE: Final = ("tests/publishing/test_previous_release.py",)
 _CASES: Final = "tests/worker/sending/test_known_failures.py"
 _CRASHES: Final = "tests/system/chaos/test_crashes.py"
 _CRASH_COSTS: Final = "tests/worker/sending/leases/test_crash_costs.py"
@@ -1193,6 +1194,28 @@ FAULTS: Final = [
         "RETURN false;   -- a locked row",
         "NULL;   -- a locked row",
         ("tests/history/test_reference_buckets.py",),
+    ),
+    *(
+        Fault(f"the usual event {what}", "migrations/sql/0137_publishing.sql", right, wrong, tests)
+        for what, right, wrong, tests in (
+            ("may have any size", "BETWEEN 0 AND max_bytes", ">= 0", _AS_BEFORE),
+            ("may be of a removed tenant", "RETURN NOT FOUND", "RETURN true", _AS_BEFORE),
+            ("may be of any tenant", " AND tenant <> '*'", "", _AS_BEFORE),
+            ("ignores the bound tenant", "true), '') = '')", "true), '') >= '')", _AS_BEFORE),
+            (
+                "is acknowledged before it is on disk",
+                "current_setting('synchronous_commit') = 'off'",
+                "false",
+                ("tests/publishing/test_durability.py",),
+            ),
+        )
+    ),
+    Fault(
+        "a batch may be of a removed tenant",
+        "migrations/sql/0137_publishing.sql",
+        "WHERE t.id = tenants[n]) IS NOT NULL",
+        "WHERE false) IS NOT NULL",
+        _AS_BEFORE,
     ),
     Fault(
         "jsonb may be nested without limit",

@@ -19,12 +19,16 @@ CALLS = [
     """webhook_publish_sealed_for(gen_random_uuid(), %(type)s, %(media)s, %(key)s,
        length(%(payload)s::text), 'k', convert_to(%(payload)s, 'UTF8'), 'mac', 'node', %(tenant)s,
        convert_to(%(refs)s, 'UTF8'), %(to)s::uuid)""",
+    """webhook_publish_sealed_many_for(ARRAY[gen_random_uuid()], ARRAY[%(type)s::text],
+       ARRAY[%(media)s::text], ARRAY[%(key)s::text], ARRAY[length(%(payload)s::text)], '{k}',
+       ARRAY[convert_to(%(payload)s, 'UTF8')], '{mac}', 'node', ARRAY[%(tenant)s::text],
+       ARRAY[convert_to(%(refs)s, 'UTF8')], ARRAY[%(to)s::uuid])""",
 ]
 STORED = """
     SELECT e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.tenant, e.node,
            o.tenant, o.payload, p.key_id, p.sealed, r.clear, r.sealed
       FROM webhook_events e
-      JOIN webhook_tenant_outbox o ON o.event_id = e.id
+      JOIN {outbox} o ON o.event_id = e.id
       LEFT JOIN webhook_payloads p ON p.event_id = e.id
       LEFT JOIN webhook_references r ON r.event_id = e.id
      ORDER BY o.id"""
@@ -69,13 +73,13 @@ CHANGES = [
 ]
 
 
-def answer(conn, call, arguments):
+def answer(conn, call, arguments, outbox="webhook_tenant_outbox"):
     try:
         with conn.transaction(force_rollback=True):
             conn.execute(arguments["before"])
             row = conn.execute(f"SELECT * FROM {call}", arguments).fetchone()
             result = ["an id" if isinstance(value, UUID) else value for value in row]
-            return result, conn.execute(STORED).fetchall()
+            return result, conn.execute(STORED.format(outbox=outbox)).fetchall()
     except psycopg.Error as error:
         diag = error.diag
         return diag.sqlstate, diag.message_primary, diag.message_hint, diag.constraint_name
@@ -99,4 +103,5 @@ def test_sql_results_errors_and_stored_rows_match_the_previous_release(
                 assert len(stored) == 3
                 for change in CHANGES:
                     arguments = USUAL | change
-                    assert answer(new, call, arguments) == answer(old, call, arguments), change
+                    before = answer(old, call, arguments, "webhook_outboxes")
+                    assert answer(new, call, arguments) == before, change

@@ -76,7 +76,7 @@ def test_a_producer_publishes_and_may_do_nothing_else(producer: Connection[Any])
         "SELECT FROM webhook_subscriptions",
         "SELECT FROM webhook_publish_settings",
         "INSERT INTO webhook_tenant_outbox (event_id) VALUES (gen_random_uuid())",
-        "SELECT fencepost_take_in('{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', '{}', 'node')",
+        "SELECT fencepost_insert_events('node', now())",
         "SELECT webhook_publish_test(NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)",
         "CREATE TABLE mine ()",
     ):
@@ -294,17 +294,30 @@ def test_publish_functions_run_as_the_owner_with_a_fixed_search_path(conn: Conne
     rows = conn.execute(
         "SELECT proname, prosecdef, proconfig, proowner::regrole::text,"
         " proargtypes[0] = 'bpchar'::regtype FROM pg_proc"
-        " WHERE proname ~ '^webhook_publish|^fencepost_take_in(_for)?$'"
+        " WHERE proname ~ '^webhook_publish'"
     ).fetchall()
-    assert len(rows) == 18
+    assert len(rows) == 15
     assert (
         sorted(row[0] for row in rows if row[-1])
         == ["webhook_publish"] * 2 + ["webhook_publish_json"] * 3
     )
-    for name, is_definer, config, owner, only_converts in rows:
-        assert is_definer == (name.startswith("webhook_publish") and not only_converts)
+    for _, is_definer, config, owner, only_converts in rows:
+        assert is_definer != only_converts
         assert [each for each in config if "search_path" in each] == ["search_path=public, pg_temp"]
         assert owner == "fencepost_owner"
+
+
+def test_one_function_inserts_events_and_no_role_can_go_round_it(conn: Connection[Any]) -> None:
+    for table in ("webhook_events", "webhook_tenant_outbox", "webhook_references"):
+        inserters = conn.execute(
+            "SELECT proname FROM pg_proc WHERE proowner = 'fencepost_owner'::regrole"
+            " AND pg_get_functiondef(oid) ~* %s",
+            (rf"(insert|merge)\s+into\s+{table}\M",),
+        )
+        assert inserters.fetchall() == [("fencepost_insert_events",)]
+        for role in ("producer", "dashboard", "worker", "tenant"):
+            may_insert = "SELECT has_any_column_privilege(%s, %s, 'INSERT')"
+            assert not only(conn, may_insert, (f"fencepost_{role}", table))
 
 
 def test_test_event_is_addressed_to_one_required_subscription(conn: Connection[Any]) -> None:

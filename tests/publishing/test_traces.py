@@ -102,7 +102,7 @@ def test_current_opentelemetry_span_is_the_default_traceparent(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.3.0") :])  # the first with tenants
 def test_a_producer_may_be_upgraded_before_the_schema(release: str, fresh_database: Any) -> None:
     dump = Dump(release)
     with fresh_database("template0") as url:

@@ -14,7 +14,6 @@ from psycopg import Connection
 
 from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
 from fencepost.deliveries.reasons import RECEIVER_FAULT_CODES
-from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
 from fencepost.health.diagnosis import DOWN_NOTE
 from fencepost.health.incidents import HistoryStepKind, IncidentHistoryStep, PauseCause
@@ -32,7 +31,7 @@ from fencepost.health.notices import (
     EndpointNotice,
 )
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION, MAX_ROWS_COUNTED
-from fencepost.producer import NewEvent, Producer, SealedEvent
+from fencepost.producer import Producer
 from fencepost.publish import publish_internal_events
 from fencepost.store.health import accounts, mail
 from fencepost.store.health.incidents import get_incident
@@ -108,35 +107,13 @@ def publish_notices(
     events = [notice for notice in notices if notice.is_published_as_event]
     if not events:
         return
-    publish_internal_events(
-        conn, [notice.as_event_for_operator for notice in events], producer=producer
-    )
-    batch = [
-        producer.seal(
-            NewEvent(
-                notice.event_type,
-                encode_payload(notice.payload_for_customer(conventions), JSON_CONTENT_TYPE),
-                subscription=recipient,
-            )
-        )
+    for_operator = [notice.as_event_for_operator for notice in events]
+    for_customers = [
+        (notice.event_type, notice.payload_for_customer(conventions), recipient)
         for notice in events
         for recipient in notice.recipients
     ]
-    if batch:
-        _insert_sealed_events(conn, batch, producer.node)
-
-
-def _insert_sealed_events(conn: Connection[Any], batch: Sequence[SealedEvent], node: str) -> None:
-    params = {
-        "event_ids": [each.id for each in batch],
-        "event_types": [each.event.event_type for each in batch],
-        "payload_bytes": [len(each.event.payload) for each in batch],
-        "key_ids": [each.key_id for each in batch],
-        "sealed": [each.sealed for each in batch],
-        "subscriptions": [each.event.subscription for each in batch],
-        "node": node,
-    }
-    conn.execute(_SQL.publish_notices, params)
+    publish_internal_events(conn, for_operator, addressed=for_customers, producer=producer)
 
 
 def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[EndpointNotice]) -> None:

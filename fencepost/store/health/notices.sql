@@ -259,8 +259,3 @@ SELECT days, (SELECT count(*) FROM webhook_subscriptions s
                WHERE s.certificate_expires_at <= (SELECT fencepost_now()) + days * interval '24 hours'
                  AND s.removed_at IS NULL)
   FROM unnest(%(stages)s::integer[]) AS days
-
--- name: publish_notices
-SELECT webhook_publish_notices(
-           %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
-           %(sealed)b::bytea[], %(subscriptions)s::uuid[], %(node)s::text)

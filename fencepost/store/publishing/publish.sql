@@ -46,44 +46,28 @@ SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
 -- name: is_idempotency_key_used
 SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
--- name: node_argument
--- The publishing functions' argument "node", which is the producer's host name. It also stores the trace in
--- transaction-local settings: inside an argument, set_config runs before the publishing function does.
-CASE WHEN %(traceparent)s::text IS NULL
-       OR set_config('fencepost.traceparent', %(traceparent)s::text, true)
-          || set_config('fencepost.tracestate', coalesce(%(tracestate)s::text, ''), true) IS NOT NULL
-     THEN %(node)s::text END
+-- name: node_with_trace
+-- The publishing functions' argument "node" for an event with a trace, which it stores in transaction-local settings:
+-- inside an argument, set_config runs before the publishing function does.
+CASE WHEN set_config('fencepost.traceparent', %(traceparent)s, true) IS NOT NULL
+      AND set_config('fencepost.tracestate', coalesce(%(tracestate)s, ''), true) IS NOT NULL
+     THEN %(node)s END
 
--- name: publish_sealed
-SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
-  FROM {schema}.webhook_publish_sealed(
-           %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
-           %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
-           {node_argument}) p;
-
--- name: publish_sealed_many
--- Missing idempotency keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
-SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
-  FROM {schema}.webhook_publish_sealed_many(
-           %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
-           array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
-           %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           {node_argument}) p;
-
--- name: publish_sealed_with_options
-SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
+-- name: publish_event
+-- This is parsed and planned for each event, so it has no cast that it can do without.
+SELECT first_event_id::text, is_duplicate, is_alike, first_mac, 1, refusal
   FROM {schema}.webhook_publish_sealed_for(
-           %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
-           %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
-           {node_argument}, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
+           %(event_id)s::uuid, %(event_type)s, %(content_type)s, %(idempotency_key)s, %(payload_bytes)s::integer, %(key_id)s,
+           %(sealed)s::bytea, %(mac)s::bytea, %(node)s, %(tenant)s, %(refs)s::bytea, %(subscription)s::uuid);
 
--- name: publish_sealed_many_with_options
+-- name: publish_event_batch
+-- What an event lacks is sent as an empty value: with array_nulls off, NULL would be parsed as a string.
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
   FROM {schema}.webhook_publish_sealed_many_for(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
            array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
            %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           {node_argument}, array_replace(%(tenants)s::text[], '', NULL),
+           %(node)s, array_replace(%(tenants)s::text[], '', NULL),
            array_replace(%(refs)b::bytea[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) p;
 
 -- name: publish_api_calls
@@ -106,7 +90,7 @@ SELECT {schema}.webhook_publish_test(
 -- Only a worker runs this, and its search_path has the schema.
 SELECT webhook_publish_own(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
-           %(sealed)b::bytea[], %(node)s::text);
+           %(sealed)b::bytea[], array_replace(%(subscriptions)s::text[], '', NULL)::uuid[], %(node)s::text);
 
 -- name: read_published_events
 -- Lists the published events, for an application's tests.

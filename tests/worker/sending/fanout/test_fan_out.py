@@ -30,9 +30,8 @@ def subscribe(conn: Connection[Any], *globs: str) -> UUID:
 
 def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None) -> None:
     conn.execute(
-        "SELECT FROM fencepost_take_in(ARRAY[fencepost_uuid7(fencepost_now())], ARRAY[%s],"
-        " ARRAY['application/json'], '{}', ARRAY[2], ARRAY['{}'::bytea], '{}', '{}', '{}', 'n',"
-        " %s)",
+        "SELECT fencepost_insert_events('n', fencepost_now(), fencepost_uuid7(fencepost_now()), %s,"
+        " 'application/json', 2, payload => '{}', subscription => %s)",
         (event_type, only),
     )
 
