@@ -165,3 +165,17 @@ def test_a_tenant_sees_no_reason_for_its_pause_that_was_hidden(restored, told, s
     with psycopg.connect(url) as conn:
         confine_to_tenant(conn, "acme")
         assert conn.execute("SELECT paused_reason FROM webhook_tenants").fetchall() == [(shown,)]
+
+
+def test_events_that_wait_in_clear_name_the_fan_out_as_their_sealer(restored):
+    url = restored(PREVIOUS)
+    run(url, "UPDATE webhook_publish_settings SET compress = false")
+    run(url, "SELECT webhook_publish_json('a.b', '{}') FROM generate_series(1, 450)")
+    unmarked = "SELECT id FROM webhook_events WHERE sealed_by IS NULL ORDER BY id"
+    waiting = run(url, unmarked)
+    assert len(waiting) >= 450
+    migrate(url)
+    run(url, "SELECT webhook_publish_json('a.b', '{}')")
+    assert run(url, unmarked) == []
+    sealers = "SELECT DISTINCT sealed_by FROM webhook_events WHERE id = ANY (%s)"
+    assert run(url, sealers, waiting) == ["fan-out"]

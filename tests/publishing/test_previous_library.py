@@ -103,7 +103,7 @@ def test_each_event_arrives_once_where_it_belongs(
 
         subscribe_to("plain")
         subscribe_to("tenant", tenant="acme")
-        addressee = subscribe_to("addressed", tenant="acme", event_types=["never.published"])
+        addressee = subscribe_to("addressed", tenant="acme", event_type_patterns=["other"])
         command = [sys.executable, "-P", "-c", APPLICATION, PREVIOUS, str(addressee), TRACE]
         ids = json.loads(
             subprocess.check_output(command, env=of_release(PREVIOUS, environ(db_url)))

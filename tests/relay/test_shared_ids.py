@@ -102,10 +102,11 @@ def test_refused_row_does_not_block_different_content_with_its_id(ours, send, re
 def test_duplicate_row_does_not_restore_an_erased_payload(ours, send, records):
     send("1")
     records.conn.execute(
-        "UPDATE webhook_events SET erased_at = now(); DELETE FROM webhook_payloads"
+        "DELETE FROM webhook_tenant_outbox;"  # an event that waits for fan-out cannot be erased
+        " UPDATE webhook_events SET erased_at = now(); DELETE FROM webhook_payloads"
     )
     send("1", "2")
-    assert [ours.payload(id_) for id_ in ours.event_ids()[1:]] == [b"2"]
+    assert payloads(ours) == ["2"]
     assert ours.refused() == []
 
 
