@@ -104,7 +104,7 @@ def _move_day(day: sql.SQL) -> None:
 def _fill_subscriptions() -> None:
     """A trigger follows the changes that 0.8.0 makes from here on."""
     conn = execute_sql("0147_subscriptions.sql")
-    after = UUID(int=0)
+    after: UUID | None = UUID(int=0)
     while after:
         conn.commit()
         after = fetch_value(execute_sql(), _FILL_BATCH, {"after": after})
