@@ -3,7 +3,7 @@
 import asyncio
 import json
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from functools import cache
@@ -556,12 +556,12 @@ def _sql_params_for_batch(
     batch: Sequence[SealedEvent], producer: Producer, trace: Trace | None = None
 ) -> Mapping[str, object]:
     return {
-        "event_ids": [sealed.id for sealed in batch],
-        "event_types": [sealed.event.event_type for sealed in batch],
-        "content_types": [sealed.event.content_type for sealed in batch],
-        "idempotency_keys": [sealed.event.idempotency_key or "" for sealed in batch],
-        "payload_bytes": [len(sealed.event.payload) for sealed in batch],
-        "key_ids": [sealed.key_id for sealed in batch],
+        "event_ids": _join_lines(sealed.id.hex for sealed in batch),
+        "event_types": _join_lines(sealed.event.event_type for sealed in batch),
+        "content_types": _join_lines(sealed.event.content_type for sealed in batch),
+        "idempotency_keys": _join_lines(sealed.event.idempotency_key or "" for sealed in batch),
+        "payload_bytes": _join_lines(str(len(sealed.event.payload)) for sealed in batch),
+        "key_ids": _join_lines(sealed.key_id for sealed in batch),
         "sealed": [sealed.sealed for sealed in batch],
         "macs": [sealed.mac or b"" for sealed in batch],
         "refs": [sealed.refs or b"" for sealed in batch],
@@ -573,6 +573,11 @@ def _sql_params_for_batch(
 
 def _tenant_and_subscription_params(batch: Sequence[NewEvent]) -> Mapping[str, object]:
     return {
-        "tenants": [event.tenant or "" for event in batch],
-        "subscriptions": [str(event.subscription or "") for event in batch],
+        "tenants": _join_lines(event.tenant or "" for event in batch),
+        "subscriptions": _join_lines(str(event.subscription or "") for event in batch),
     }
+
+
+def _join_lines(values: Iterable[str]) -> str:
+    """Encode an array of checked values, which have no line break. A driver takes much longer."""
+    return "\n".join(["", *values])  # the first line tells one empty value from none

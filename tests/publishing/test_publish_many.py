@@ -43,6 +43,23 @@ def stored(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
     ]
 
 
+@pytest.mark.parametrize("texts", [[None], [None, "NULL", '{"a",\\n}', None]])
+def test_each_event_of_a_batch_keeps_its_own_tenant_and_key(conn, producer, texts):
+    events = [NewEvent("a.b", b"{}", idempotency_key=text, tenant=text) for text in texts]
+    with conn.transaction():
+        published = publish_event_batch(conn, events, producer=producer)
+    query = "SELECT tenant, idempotency_key FROM webhook_events WHERE id = %s"
+    found = [conn.execute(query, (each.id,)).fetchone() for each in published]
+    assert found == [(text, text) for text in texts]
+
+
+@pytest.mark.parametrize("name", ["event_type", "content_type", "idempotency_key", "tenant"])
+def test_a_line_break_cannot_shift_the_values_of_a_batch(conn, producer, name):
+    fields = {"event_type": "a/b", "payload": b"{}", name: "a/b\n"}
+    with conn.transaction(), pytest.raises(InvalidInputError):
+        publish_event_batch(conn, [NewEvent(**fields)], producer=producer)
+
+
 def test_batch_stores_every_event_in_order(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:

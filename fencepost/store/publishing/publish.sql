@@ -60,15 +60,19 @@ SELECT first_event_id::text, is_duplicate, is_alike, first_mac, 1, refusal
            %(event_id)s::uuid, %(event_type)s, %(content_type)s, %(idempotency_key)s, %(payload_bytes)s::integer, %(key_id)s,
            %(sealed)s::bytea, %(mac)s::bytea, %(node)s, %(tenant)s, %(refs)s::bytea, %(subscription)s::uuid);
 
+-- name: lines(text)
+-- The array that _join_lines has made into a text. An empty line is NULL.
+(string_to_array({text}, chr(10), ''))[2:]
+
 -- name: publish_event_batch
 -- What an event lacks is sent as an empty value: with array_nulls off, NULL would be parsed as a string.
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
   FROM {schema}.webhook_publish_sealed_many_for(
-           %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
-           array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
-           %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           %(node)s, array_replace(%(tenants)s::text[], '', NULL),
-           array_replace(%(refs)b::bytea[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) p;
+           {lines(%(event_ids)s)}::uuid[], {lines(%(event_types)s)}, {lines(%(content_types)s)},
+           {lines(%(idempotency_keys)s)}, {lines(%(payload_bytes)s)}::integer[],
+           {lines(%(key_ids)s)}, %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
+           %(node)s, {lines(%(tenants)s)},
+           array_replace(%(refs)b::bytea[], '', NULL), {lines(%(subscriptions)s)}::uuid[]) p;
 
 -- name: publish_api_calls
 SELECT stamp, array_to_string(places, ' ')
@@ -79,7 +83,7 @@ SELECT stamp, array_to_string(places, ' ')
 -- name: find_refused_event
 SELECT r.place::integer, r.refusal
   FROM {schema}.webhook_publish_refusal(
-           array_replace(%(tenants)s::text[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) r;
+           {lines(%(tenants)s)}, {lines(%(subscriptions)s)}::uuid[]) r;
 
 -- name: publish_test_to_subscription
 SELECT {schema}.webhook_publish_test(
@@ -89,8 +93,8 @@ SELECT {schema}.webhook_publish_test(
 -- name: publish_internal_events
 -- Only a worker runs this, and its search_path has the schema.
 SELECT webhook_publish_own(
-           %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
-           %(sealed)b::bytea[], array_replace(%(subscriptions)s::text[], '', NULL)::uuid[], %(node)s::text);
+           {lines(%(event_ids)s)}::uuid[], {lines(%(event_types)s)}, {lines(%(payload_bytes)s)}::integer[], {lines(%(key_ids)s)},
+           %(sealed)b::bytea[], {lines(%(subscriptions)s)}::uuid[], %(node)s::text);
 
 -- name: read_published_events
 -- Lists the published events, for an application's tests.
