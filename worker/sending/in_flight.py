@@ -126,6 +126,7 @@ class LeaseRegistry:
         self._subscriptions_at_limit: set[UUID] = set()
         # The leases that have an outcome, but keep their slot for a successor until it is written.
         self._kept_slots: set[Lease] = set()
+        self._kept_by_subscription: Counter[UUID] = Counter()
         self._has_tenants = False
         self.has_eased = False
         """Whether a slot was freed for a subscription that a claim found at its limit."""
@@ -359,12 +360,24 @@ class LeaseRegistry:
                 return False
             leased.is_settling = True
             self._kept_slots.add(lease)
+            self._kept_by_subscription[leased.claimed.subscription_id] += 1
             return True
 
     @property
     def has_kept_slots(self) -> bool:
         """Whether any outcome that is not written yet has kept its slot."""
         return bool(self._kept_slots)
+
+    def may_others_join(self, lease: Lease) -> bool:
+        """Return whether a lease has kept its slot, and other requests still await an answer."""
+        kept = self._kept_slots
+        return bool(kept) and lease in kept and self._open_requests > len(kept)
+
+    def awaits_siblings(self, lease: Lease) -> bool:
+        """Return whether a lease's subscription has requests that still await an answer."""
+        with self._lock:
+            id_ = self._leases[lease].claimed.subscription_id
+            return self._requests_by_subscription[id_] > self._kept_by_subscription[id_]
 
     def list_slots_to_pass_on(self, leases: Iterable[Lease]) -> dict[Lease, ClaimedDelivery]:
         """Return those of these leases that have kept a slot, and may still pass it on."""
@@ -379,7 +392,9 @@ class LeaseRegistry:
         with self._lock:
             for lease in self._kept_slots.intersection(leases):
                 self._kept_slots.remove(lease)
-                self._decrement_open_requests(self._leases[lease].claimed)
+                claimed = self._leases[lease].claimed
+                _decrement_and_drop_if_zero(self._kept_by_subscription, claimed.subscription_id)
+                self._decrement_open_requests(claimed)
             return self._register_leases(successors.claimed, successors.behind, until)
 
     def _may_pass_on_slot(self, claimed: ClaimedDelivery) -> bool:

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -63,6 +64,12 @@ MAX_ROUNDS = 5
 Starting the statement costs PostgreSQL as much as 25 of its rows.
 """
 
+SUCCESSOR_WAIT_PER_LATENCY = 1 / 20
+"""A success with a successor waits for a batch, but takes only this much off its receiver's pace."""
+
+SIBLING_WAIT_SECONDS = 0.005
+"""It waits this long for its subscription's other requests, which may have left with it."""
+
 LONG_DELAY = timedelta(seconds=5)
 """A retry this far ahead needs no hurry: the regular polls of claims find it in time."""
 
@@ -120,9 +127,20 @@ class OutcomeWriter:
 
     def queue_outcome(self, settlement: LeaseOutcome) -> None:
         """Queue a settlement without blocking. ``LeaseRegistry`` bounds the queue's length."""
+        if seconds := self._seconds_a_successor_may_wait(settlement):
+            self._queue.put(settlement, can_wait=True, for_seconds=seconds)
+            return
         is_urgent = not (settlement.cause is Cause.SUCCEED or _has_long_delay(settlement))
         can_wait = self._in_flight.may_outcome_wait_for_batch(settlement.lease, is_urgent=is_urgent)
         self._queue.put(settlement, can_wait=can_wait)
+
+    def _seconds_a_successor_may_wait(self, outcome: LeaseOutcome) -> float:
+        if not self._in_flight.may_others_join(outcome.lease):
+            return 0
+        seconds = (outcome.latency_ms or 0) / 1000 * SUCCESSOR_WAIT_PER_LATENCY
+        if self._in_flight.awaits_siblings(outcome.lease):
+            return max(seconds, SIBLING_WAIT_SECONDS)
+        return seconds
 
     def __call__(self) -> float:
         """Write the next batch of outcomes, or retry the batch that failed.
@@ -351,12 +369,13 @@ class BatchQueue[ItemT]:
         self._linger_seconds = linger
         self._items: deque[ItemT] = deque()
         self._is_urgent = False
+        self._patience = linger  # the shortest that a queued item allows
         self._is_waiting = False
         self._wakeup = threading.Event()
         self.was_urgent = False
         """Whether an item could not wait when the last batch was taken."""
 
-    def put(self, item: ItemT, *, can_wait: bool) -> None:
+    def put(self, item: ItemT, *, can_wait: bool, for_seconds: float | None = None) -> None:
         """Add an item without blocking. If it cannot wait, the consumer takes its batch at once."""
         self._items.append(item)
         if not can_wait:
@@ -364,6 +383,9 @@ class BatchQueue[ItemT]:
         # No lock is needed: put() appends before it reads _is_waiting, and take() sets _is_waiting
         # before it reads the items, so at least one sees the other's write.
         should_wake = not can_wait or self._is_waiting or len(self._items) >= self._target_size
+        if for_seconds is not None and for_seconds < self._patience:
+            self._patience = for_seconds
+            should_wake = True
         # Skip Event.set() if the event is already set, because set() takes a lock.
         if should_wake and not self._wakeup.is_set():
             self._wakeup.set()
@@ -377,8 +399,17 @@ class BatchQueue[ItemT]:
                 self._wakeup.wait(within)
         self._is_waiting = False
         self._wakeup.clear()
-        if within and self._items and not self._is_urgent and len(self._items) < self._target_size:
-            self._wakeup.wait(self._linger_seconds)
+        if within:
+            self._linger()
+        self._patience = self._linger_seconds
         self.was_urgent = self._is_urgent
         self._is_urgent = False
         return [self._items.popleft() for _ in range(min(maximum, len(self._items)))]
+
+    def _linger(self) -> None:
+        began = time.monotonic()
+        while not self._is_urgent and 0 < len(self._items) < self._target_size:
+            seconds = began + self._patience - time.monotonic()
+            if seconds <= 0 or not self._wakeup.wait(seconds):
+                return
+            self._wakeup.clear()

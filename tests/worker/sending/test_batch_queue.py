@@ -57,6 +57,14 @@ def test_partial_batch_is_returned_after_the_linger_time() -> None:
     assert take(queue) == ([1], True)
 
 
+def test_the_least_patient_item_ends_the_wait() -> None:
+    queue = BatchQueue[int](enough=100, linger=LONG)
+    queue.put(1, can_wait=True, for_seconds=LONG)
+    other = meanwhile(lambda: queue.put(2, can_wait=True, for_seconds=0.01))
+    assert take(queue) == ([1, 2], True)
+    other.join()
+
+
 def test_first_item_wakes_a_waiting_consumer() -> None:
     queue = BatchQueue[int](enough=100, linger=0.01)
     first = meanwhile(lambda: queue.put(1, can_wait=True))
