@@ -303,15 +303,14 @@ open AS MATERIALIZED (
 -- The locked webhook_flows row must have the version in our snapshot.
 -- Otherwise another claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
-    SELECT o.subscription_id, o.rate, b.tokens, w.awaits_earlier,
+    SELECT o.subscription_id, f.place, o.rate, b.tokens, o.is_ordered, w.awaits_earlier, o.room + o.tests AS room,
            least(least(o.room, CASE WHEN o.is_ordered THEN (NOT w.awaits_earlier)::int END) + o.tests,
                  o.max_in_flight - k.leased,
-                 CASE WHEN o.rate IS NOT NULL THEN floor(b.tokens) END)::bigint AS allowance,
-           CASE WHEN o.is_ordered THEN 'order' ELSE 'slot' END AS limit_name
+                 CASE WHEN o.rate IS NOT NULL THEN floor(b.tokens) END)::bigint AS allowance
       FROM open o
      CROSS JOIN t
      CROSS JOIN LATERAL (
-           SELECT f.version, f.tokens, f.refilled_at FROM webhook_flows f
+           SELECT f.ctid AS place, f.version, f.tokens, f.refilled_at FROM webhook_flows f
             WHERE f.subscription_id = o.subscription_id
               FOR NO KEY UPDATE OF f SKIP LOCKED) f
       -- The rate limit's token bucket holds half a second of tokens (at least two),
@@ -399,35 +398,34 @@ picked AS MATERIALIZED (
      LIMIT (SELECT NULL::int)
 ),
 {lease_ctes},
-taken AS MATERIALIZED (SELECT subscription_id, count(*) AS n FROM moved GROUP BY subscription_id),
+-- Only a hash or a merge can make a full join, so it never compares each subscription with every other.
+flows_left AS MATERIALIZED (
+    SELECT w.*, coalesce(m.n, 0) AS taken, w.tokens - coalesce(m.n, 0) AS tokens_left
+      FROM flows w
+      FULL JOIN (SELECT subscription_id, count(*) AS n FROM moved GROUP BY subscription_id) m
+        ON m.subscription_id = w.subscription_id
+),
 spent AS (
     UPDATE webhook_flows f
-       SET version = f.version + 1,
-           tokens = CASE WHEN w.rate IS NULL THEN f.tokens ELSE w.tokens - m.n END, refilled_at = t.now
-      FROM taken m
-      JOIN flows w ON w.subscription_id = m.subscription_id
-     CROSS JOIN t
-     WHERE f.subscription_id = w.subscription_id
+       SET version = f.version + 1, tokens = coalesce(w.tokens_left, f.tokens), refilled_at = (SELECT now FROM t)
+      FROM flows_left w
+     WHERE f.ctid = w.place AND w.taken > 0
 ),
 -- The subscriptions that a limit may be holding back, which limit it is, and the time until the next rate-limit token.
 kept_back AS (
     SELECT array_agg(w.subscription_id) AS subscriptions,
-           array_agg(CASE WHEN l.tokens < 1 THEN 'rate' ELSE w.limit_name END) AS reasons,
-           min(CASE WHEN l.tokens < 1 THEN (1 - l.tokens) / w.rate END) AS ready_in
-      FROM flows w
-      JOIN open o ON o.subscription_id = w.subscription_id
-      LEFT JOIN taken m ON m.subscription_id = w.subscription_id
-     CROSS JOIN LATERAL (SELECT w.tokens - coalesce(m.n, 0) AS tokens) l
-     WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room + o.tests) OR (o.is_ordered AND m.n IS NULL)
+           array_agg(CASE WHEN w.tokens_left < 1 THEN 'rate' WHEN w.is_ordered THEN 'order' ELSE 'slot' END) AS reasons,
+           min(CASE WHEN w.tokens_left < 1 THEN (1 - w.tokens_left) / w.rate END) AS ready_in
+      FROM flows_left w
+     WHERE (w.allowance <= w.taken AND w.allowance < w.room) OR (w.is_ordered AND w.taken = 0)
 ),
 {summary_ctes},
 coming AS (
-    SELECT extract(epoch FROM min(d.due_at) - t.now)::float8 AS due_in
-      FROM t
-      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at, o.test_due_at])
-                 AS d(due_at))
-        ON d.due_at > t.now
-     GROUP BY t.now
+    SELECT extract(epoch FROM least(min(o.live_due_at) FILTER (WHERE o.live_due_at > t.now),
+                                    min(o.replays_due_at) FILTER (WHERE o.replays_due_at > t.now),
+                                    min(o.head_due_at) FILTER (WHERE o.head_due_at > t.now),
+                                    min(o.test_due_at)) - min(t.now))::float8 AS due_in
+      FROM open o CROSS JOIN t
 )
 -- Return one row for each leased delivery, and one row for the summary.
 SELECT {claimed_columns}, s.*
@@ -467,7 +465,8 @@ LEFT JOIN LATERAL (
 LEFT JOIN LATERAL (
      SELECT d.id, d.next_attempt_at AS due_at, {awaited_replay(d)} AS awaited_replay
        FROM webhook_deliveries d
-      WHERE d.is_ordered AND d.next_attempt_at IS NOT NULL AND coalesce(d.worker_id, '') = ''
+      WHERE d.is_ordered AND d.next_attempt_at IS NOT NULL
+        AND num_nulls(d.worker_id) <> 0    -- not leased, in words that match no index and seem to exclude little
         AND d.subscription_id = v.subscription_id AND v.is_ordered AND NOT fencepost_is_test(d.event_type)
       ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
 
@@ -679,8 +678,10 @@ walked_tenants AS (
 -- "allowance" is how many deliveries a tenant's limits still permit, or NULL without limits.
 -- A removed tenant has no pause or limits.
 tenants AS MATERIALIZED (
-    SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance, h.waited_at, h.waited_for,
-           least(coalesce(h.room, %(tenant_room)s), a.allowance) AS room
+    SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance,
+           (%(tenant_waited_at)s::timestamptz[])[known.n] AS waited_at,
+           (%(tenant_waited_for)s::text[])[known.n] AS waited_for,
+           least(coalesce((%(tenant_rooms)s::bigint[])[known.n], %(tenant_room)s), a.allowance) AS room
       FROM walked_tenants v
      CROSS JOIN t
      CROSS JOIN LATERAL (SELECT * FROM webhook_tenant_flows f WHERE f.tenant = v.tenant OFFSET 0) f
@@ -695,9 +696,8 @@ tenants AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT least(s.max_in_flight - count(*), floor(b.tokens)) AS allowance FROM webhook_deliveries d
             WHERE d.worker_id IS NOT NULL AND d.tenant = v.tenant AND s.max_in_flight IS NOT NULL) a
-      LEFT JOIN unnest(%(known_tenants)s::text[], %(tenant_rooms)s::bigint[], %(tenant_waited_at)s::timestamptz[],
-                       %(tenant_waited_for)s::text[]) AS h(tenant, room, waited_at, waited_for)
-        ON h.tenant = v.tenant
+      -- Without statistics, a join would compare each tenant with every other.
+     CROSS JOIN array_position(%(known_tenants)s::text[], v.tenant) AS known(n)
      WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
 ),
 -- Go round-robin through each tenant's subscriptions.
@@ -843,7 +843,7 @@ tenants_left AS MATERIALIZED (
     SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens,
            v.allowance - coalesce(m.taken, 0) AS allowance, m.served, m.served_k
       FROM tenants v
-      LEFT JOIN tenants_taken m ON m.tenant = v.tenant
+      FULL JOIN tenants_taken m ON m.tenant = v.tenant    -- as in flows_left
 ),
 -- Store each tenant's rate-limit tokens, and the subscription after which the next claim resumes ("served").
 -- That also advances if nothing was leased for the tenant although the worker had capacity,

@@ -15,6 +15,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
+from fencepost.deliveries.states import Cause, State
 from fencepost.store.connections import force_index_scans
 from fencepost.store.installation import environment
 from fencepost.store.queries import load_named_statements
@@ -23,14 +24,17 @@ from fencepost.store.sending.leases import (
     _CLAIM_SQL,
     _CLAIM_WITH_TENANTS_SQL,
     INITIAL_CLAIM_CURSOR,
+    FirstLiveDeliveryPosition,
     FreeWorkerCapacity,
     claim_due_deliveries,
+    find_first_live_positions,
     record_attempt_starts,
 )
-from fencepost.store.sending.settlements import _SETTLE_MANY
+from fencepost.store.sending.settlements import _SETTLE_MANY, LeaseOutcome
+from fencepost.store.sending.successors import record_successes_and_lease_successors
 from support.factories import make_deliveries, make_subscription
 from support.postgres import Explained
-from support.transitions import deliver
+from support.transitions import attempt_claimed, claim, deliver
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 
@@ -222,6 +226,55 @@ def new(superuser_url):
         yield conn
 
 
+@pytest.mark.parametrize("is_analysed", [False, True])
+@pytest.mark.parametrize("limit", ["ordered = true", "max_in_flight = 1"])
+def test_a_successor_is_found_without_reading_the_backlog(new, limit, is_analysed):
+    new.execute("INSERT INTO webhook_tenants (id, max_in_flight) VALUES ('acme', 9)")
+    make_deliveries(new, make_subscription(new, tenant="acme"), 3000)
+    new.execute(f"UPDATE webhook_subscriptions SET {limit}")
+    if is_analysed:
+        new.execute("ANALYZE")
+    force_index_scans(new)
+    (first,) = claim(new)
+    attempt_claimed(new, first)
+    explained = Explained(new, [])
+    success = LeaseOutcome(first.lease, State.ATTEMPTED, Cause.SUCCEED)
+    assert record_successes_and_lease_successors(new, [success], worker_id="a", lease=LEASE).claimed
+    assert 1 < max(map(rows_seen, finished_nodes(explained))) < 10
+
+
+def test_the_search_for_new_deliveries_ends_at_the_first(new):
+    sub = make_subscription(new)
+    make_deliveries(new, sub, 2000, due="now() - interval '1 minute'")
+    explained = Explained(new, [])
+    assert find_first_live_positions(new, {sub: FirstLiveDeliveryPosition()}, since=LONG_AGO)
+    lookups = [
+        node for node in finished_nodes(explained) if node.get("Relation Name") == "webhook_events"
+    ]
+    assert [node["Actual Loops"] for node in lookups] == [1]
+
+
+def test_a_claim_does_not_compare_each_tenant_or_limit_with_every_other(new):
+    tenants = [f"t{number}" for number in range(60)]
+    for tenant in tenants:
+        new.execute("INSERT INTO webhook_tenants (id, max_in_flight) VALUES (%s, 1)", (tenant,))
+        make_deliveries(new, make_subscription(new, tenant=tenant, max_in_flight=1), 2)
+    force_index_scans(new)
+    explained = Explained(new, [])
+    assert len(claim(new, tenant_rooms=dict.fromkeys(tenants, 1))) == len(tenants)
+    assert len(tenants) <= max(map(rows_seen, finished_nodes(explained))) < 10 * len(tenants)
+
+
+def finished_nodes(explained):
+    explained.conn.commit()  # a plan may be reported only when its portal is closed
+    return explained.nodes()
+
+
+def rows_seen(node):
+    kinds = "Actual Rows", "Rows Removed by Filter", "Rows Removed by Join Filter"
+    return sum(node.get(kind, 0) for kind in kinds) * node["Actual Loops"]
+
+
 @pytest.mark.parametrize("analysed", [0, 60])
 def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(new, analysed):
     conn = new
@@ -234,7 +287,7 @@ def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(ne
     for _ in range(12):
         deliver(conn, make_deliveries(conn, sub))
     cached = conn.execute(
-        r"SELECT generic_plans >= 12 FROM pg_prepared_statements WHERE statement ~ 'moved\sAS'"
+        r"SELECT generic_plans >= 12 FROM pg_prepared_statements WHERE statement ~ 'SET\scurr'"
     )
     assert cached.fetchall() == [(True,)] * 3
     make_deliveries(conn, sub, 3000, due="now() + interval '1 day'")
