@@ -37,7 +37,6 @@ from werkzeug.http import http_date
 from fencepost import events, traces
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
-    EventRoutingAndRefs,
     check_event_type_in_path,
     correct_curl_content_type,
     publish_event,
@@ -51,6 +50,7 @@ from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.dashboard.server.waiting_room import RequestWaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
+from fencepost.ndjson import EventRoutingAndRefs
 from fencepost.producer import NewEvent
 from fencepost.store.publishing.publish import HttpPublishRequest
 
