@@ -263,9 +263,7 @@ END $$;
 
 CREATE FUNCTION fencepost_address_faults(tenants text[], subscriptions uuid[], bound text) RETURNS text[]
     LANGUAGE plpgsql STABLE
-    SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
-    SET jit TO 'off'
     AS $$
 BEGIN
     RETURN ARRAY(

@@ -16,6 +16,7 @@ DECLARE
     checked uuid;
     checked_tenant text;
     is_allowed boolean;
+    ignored uuid;
 BEGIN
     places := '{}';
     SELECT concat((SELECT v.version FROM webhook_catalogue_version v),
@@ -46,7 +47,8 @@ BEGIN
         END IF;
         places := places || n;
     END LOOP;
-    PERFORM fencepost_insert_events(
+    -- PERFORM would start a statement.
+    ignored := fencepost_insert_events(
         at_node, moment, places => places, event_ids => event_ids, event_types => event_types, content_types => content_types,
         sizes => sizes::integer[], key_ids => key_ids, payloads => payloads, idempotency_keys => idempotency_keys,
         tenants => tenants, refs => refs, traces => traceparents);

@@ -320,6 +320,33 @@ def test_one_function_inserts_events_and_no_role_can_go_round_it(conn: Connectio
             assert not only(conn, may_insert, (f"fencepost_{role}", table))
 
 
+@pytest.mark.parametrize(
+    ("statement", "own_functions"),
+    [
+        (
+            "SELECT webhook_publish_json('a.b', '{}', tenant => 'acme')",
+            {"webhook_publish_json", "fencepost_publish_clear"},
+        ),
+        (
+            "SELECT webhook_publish_sealed_for(gen_random_uuid(), 'a.b', 'application/json', NULL,"
+            " 2, 'k', '{}', NULL, 'node', 'acme', NULL, NULL)",
+            {"webhook_publish_sealed_for", "fencepost_sealing_fault"},
+        ),
+    ],
+)
+def test_a_usual_event_has_few_functions_compiled(superuser, statement, own_functions):
+    superuser.execute("SET track_functions = 'pl'")
+    superuser.execute(statement)
+    called = superuser.execute("SELECT funcname FROM pg_stat_xact_user_functions")
+    assert {name for (name,) in called} - own_functions == {
+        "fencepost_is_usual",
+        "fencepost_is_event_type",
+        "fencepost_insert_events",
+        "fencepost_stable_clock",
+        "webhook_is_worker_asleep",
+    }
+
+
 def test_test_event_is_addressed_to_one_required_subscription(conn: Connection[Any]) -> None:
     subscription_id = uuid4()
     values = sealed_values(event_type="fencepost.test", subscription_id=subscription_id)
