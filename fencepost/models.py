@@ -379,7 +379,7 @@ class Event:
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether the payload is encrypted yet. ``sealed_by`` may name the fan-out in advance."""
+        """Whether the payload is encrypted yet. ``sealed_by`` names the fan-out in advance."""
         return self.is_fanned_out or self.sealed_by != "fan-out"
 
 

@@ -176,7 +176,7 @@ def configure_database_session(
     }
     is_pooled = is_transaction_pooled(conn)
     # Behind a pooler, only workers need synchronous_commit on. For the other roles, the
-    # webhook_durable triggers make commits durable.
+    # webhook_durable triggers and fencepost_insert_events make commits durable.
     if role == "worker" or not is_pooled:
         settings |= _synchronous_commit_override(conn)
     if is_pooled:

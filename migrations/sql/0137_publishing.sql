@@ -45,7 +45,7 @@ BEGIN
         session_state := substring(left(current_setting('fencepost.tracestate', true), 8193), E'^[\\t -~]+$');
     END IF;
 
-    -- Through arrays, one event would cost its transaction a tenth more.
+    -- Through arrays, one event would cost its transaction 5 to 10 percent more.
     IF places IS NULL THEN
         INSERT INTO webhook_events
                (id, event_type, content_type, payload_bytes, idempotency_key, tenant, only_subscription_id, node, created_at,

@@ -46,8 +46,7 @@ def stored(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
 @pytest.mark.parametrize("texts", [[None], [None, "NULL", '{"a",\\n}', None]])
 def test_each_event_of_a_batch_keeps_its_own_tenant_and_key(conn, producer, texts):
     events = [NewEvent("a.b", b"{}", idempotency_key=text, tenant=text) for text in texts]
-    with conn.transaction():
-        published = publish_event_batch(conn, events, producer=producer)
+    published = publish_event_batch(conn, events, producer=producer)
     query = "SELECT tenant, idempotency_key FROM webhook_events WHERE id = %s"
     found = [conn.execute(query, (each.id,)).fetchone() for each in published]
     assert found == [(text, text) for text in texts]
