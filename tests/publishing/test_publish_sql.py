@@ -328,8 +328,8 @@ def test_one_function_inserts_events_and_no_role_can_go_round_it(conn: Connectio
             {"webhook_publish_json", "fencepost_publish_clear"},
         ),
         (
-            "SELECT webhook_publish_sealed_for(gen_random_uuid(), 'a.b', 'application/json', NULL,"
-            " 2, 'k', '{}', NULL, 'node', 'acme', NULL, NULL)",
+            """SELECT webhook_publish_sealed_for(gen_random_uuid(), 'a.b', 'application/json', NULL,
+               2, 'k', '{}', NULL, 'node', 'acme', NULL, NULL)""",
             {"webhook_publish_sealed_for", "fencepost_sealing_fault"},
         ),
     ],
