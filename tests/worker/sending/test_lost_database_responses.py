@@ -24,7 +24,7 @@ EVENTS = 5
 # For each statement, a piece of SQL that only it contains.
 STATEMENTS = {
     "claim": "WITH RECURSIVE",
-    "payloads": "JOIN webhook_events e ON e.id = i.id",
+    "payloads": "AS m(event_id)",
     "endpoints": "AS is_removed",
     "attempt": "attempt_count = d.attempt_count + 1",
     "settle": "SET current_state = 'DELIVERED'",
