@@ -2,7 +2,8 @@
 
 Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, workers, bulk actions, the
 environment and their views, on the view of the rollups' progress, on retention's row, and at the
-end on the outboxes and the idempotency keys, for catalog changes.
+end on the outboxes and the idempotency keys, for catalog changes. Publishers wait meanwhile, at a
+lock on their settings.
 """
 
 from alembic import context
@@ -15,7 +16,7 @@ down_revision = "0149"
 
 
 def upgrade() -> None:
-    """Rows and functions come first, because changing them blocks no publisher."""
+    """Rows come first, because changing them blocks no publisher."""
     # A publisher must not be left inside a function that names what is dropped here. So earlier
     # revisions replace such functions, and their callers are waited for.
     if not context.config.attributes["is_new"]:
@@ -24,6 +25,7 @@ def upgrade() -> None:
     execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0150_retry_statuses.sql")
     execute_sql("0150_errors.sql")
+    execute_sql("0150_publishers.sql")
     execute_sql("0150_fan_out.sql")
     execute_sql("0150_publishing.sql")
     execute_sql("0150_functions.sql", "0150_fleet.sql", "0150_transactions.sql")

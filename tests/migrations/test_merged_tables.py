@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from fencepost.errors import SchemaError
-from fencepost.store.installation import ddl
+from fencepost.store.installation import ddl, transactions
 from fencepost.store.rows import fetch_column, fetch_value
 from fencepost.store.schema import current_revision, head_revision, migrate
 from support.factories import pass_time
@@ -173,6 +173,32 @@ def test_a_transaction_that_began_before_the_upgrade_can_publish(restored):
 
         assert [fetch_value(application, PUBLISH, each) for each in terms] == ids
         assert fetch_column(conn, "SELECT id FROM webhook_published")[-4:] == ids
+
+
+def test_a_transaction_that_the_last_step_waits_for_can_publish_again(restored, monkeypatch):
+    url = restored(PREVIOUS)
+    wait = transactions.wait_for_open_transactions
+    waits_for_us = (
+        "SELECT bool_or(%s = ANY (pg_blocking_pids(pid))) FROM pg_locks WHERE NOT granted"
+    )
+
+    def wait_and_let_a_publisher_begin(*arguments):
+        wait(*arguments)
+        application.execute("BEGIN; SET LOCAL lock_timeout = '500ms'")
+        application.execute(PUBLISH, ("first", None))
+
+    with connect(url) as conn, connect(url) as application, ThreadPoolExecutor() as pool:
+        with application.transaction():
+            stop_before_the_last_step(url, conn)
+        monkeypatch.setattr(ddl, "_LOCK_TIMEOUTS_OF_ATTEMPTS", ("30s",))
+        monkeypatch.setattr(
+            transactions, "wait_for_open_transactions", wait_and_let_a_publisher_begin
+        )
+        upgrade = pool.submit(migrate, url)
+        eventually(lambda: fetch_value(conn, waits_for_us, (application.info.backend_pid,)))
+        application.execute(PUBLISH, ("second", "acme"))
+        application.execute("COMMIT")
+        assert upgrade.result() == head_revision()
 
 
 def test_old_programs_leave_no_key_behind_and_lose_no_event(restored):

@@ -1211,6 +1211,13 @@ FAULTS: Final = [
         )
     ),
     Fault(
+        "the last step of an upgrade deadlocks with a publisher",
+        "migrations/sql/0150_publishers.sql",
+        ", webhook_publish_settings;",
+        ";",
+        ("tests/migrations/test_merged_tables.py",),
+    ),
+    Fault(
         "a batch may be of a removed tenant",
         "migrations/sql/0137_publishing.sql",
         "WHERE t.id = tenants[n]) IS NOT NULL",
