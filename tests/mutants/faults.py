@@ -245,7 +245,7 @@ FAULTS: Final = [
         "outcomes are forgotten when the database is away",
         "worker/sending/settle.py",
         "self._write_outcome_batch(self._batch)",
-        "batch, self._batch = self._batch, ()\n                self._write_outcome_batch(batch)",
+        "batch, self._batch = self._batch, (); self._write_outcome_batch(batch)",
         ("tests/worker/sending/test_lost_database_responses.py", MODEL),
     ),
     Fault(

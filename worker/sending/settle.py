@@ -65,7 +65,7 @@ Starting the statement costs PostgreSQL as much as 25 of its rows.
 """
 
 SUCCESSOR_WAIT_PER_LATENCY = 1 / 20
-"""A success with a successor waits for a batch, but takes only this much off its receiver's pace."""
+"""A success with a successor waits for a batch, but only for this part of its latency."""
 
 SIBLING_WAIT_SECONDS = 0.005
 """It waits this long for its subscription's other requests, which may have left with it."""
