@@ -23,7 +23,7 @@ CREATE FUNCTION fencepost_insert_events(
     -- One event. It is in clear if it has no key_id.
     new_id uuid DEFAULT NULL, event_type text DEFAULT NULL, content_type text DEFAULT NULL, payload_bytes integer DEFAULT NULL,
     idempotency_key text DEFAULT NULL, tenant text DEFAULT NULL, subscription uuid DEFAULT NULL, payload bytea DEFAULT NULL,
-    clear_refs jsonb DEFAULT NULL, digest bytea DEFAULT NULL, key_id text DEFAULT NULL, sealed_refs bytea DEFAULT NULL,
+    clear_refs jsonb DEFAULT NULL, digest bigint DEFAULT NULL, key_id text DEFAULT NULL, sealed_refs bytea DEFAULT NULL,
     -- Or the sealed events at these places of a batch.
     places integer[] DEFAULT NULL, event_ids uuid[] DEFAULT NULL, event_types text[] DEFAULT NULL, content_types text[] DEFAULT NULL,
     sizes integer[] DEFAULT NULL, key_ids text[] DEFAULT NULL, payloads bytea[] DEFAULT NULL, idempotency_keys text[] DEFAULT NULL,
@@ -118,7 +118,7 @@ DECLARE
     bound text;
     fault text;
     first_id uuid;
-    digest bytea;
+    digest bigint;
 BEGIN
     SELECT s.require_sealed, s.max_payload_bytes INTO must_be_sealed, max_bytes FROM webhook_publish_settings s;
     IF must_be_sealed THEN
@@ -144,7 +144,8 @@ BEGIN
     IF idempotency_key IS NOT NULL THEN
         first_id := (fencepost_take_key(idempotency_key, tenant, new_id, NULL)).first_id;
         -- The id of the key's event salts it, so that it does not show which events have the same payload.
-        digest := substring(sha256(uuid_send(coalesce(first_id, new_id)) || payload) FOR 16);
+        -- It catches mistakes, for which SHA-256 costs too much. This is the hash of hash partitions, which no upgrade changes.
+        digest := hash_array_extended(ARRAY[payload], uuid_hash_extended(coalesce(first_id, new_id), bigint '0'));
         IF first_id IS NOT NULL THEN
             IF fencepost_is_alike(first_id, event_type, content_type, size, subscription)
                AND (SELECT e.payload_digest = digest FROM webhook_events e WHERE e.id = first_id) IS NOT FALSE THEN
@@ -400,5 +401,5 @@ BEGIN
 END $$;
 
 -- This comes last, because it blocks publishing.
-ALTER TABLE webhook_events ADD COLUMN payload_digest bytea;
+ALTER TABLE webhook_events ADD COLUMN payload_digest bigint;
 

@@ -10,7 +10,7 @@ CREATE FUNCTION webhook_publish_calls(
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
-    refusals text[];
+    refused_tenants text[];
     most_bytes integer;
     is_served boolean;
     checked uuid;
@@ -21,15 +21,17 @@ BEGIN
     places := '{}';
     SELECT concat((SELECT v.version FROM webhook_catalogue_version v),
                   (SELECT sum(hashtext(w.key_checks::text)) FROM webhook_workers w WHERE w.state <> 'stopped')),
-           s.max_payload_bytes, revision >= (SELECT v.serves_from FROM fencepost_schema_version v)
-      INTO STRICT stamp, most_bytes, is_served FROM webhook_publish_settings s;
+           s.max_payload_bytes, revision >= (SELECT v.serves_from FROM fencepost_schema_version v),
+           -- As a statement of its own, in fencepost_address_faults, this would cost a lone call 7 percent more.
+           ARRAY(SELECT u FROM unnest(tenants) u
+                  WHERE CASE WHEN NOT fencepost_is_plain_tenant(u)
+                                  OR (SELECT t.removed_at FROM webhook_tenants t WHERE t.id = u) IS NOT NULL
+                             THEN fencepost_address_fault(u, NULL, NULL) IS NOT NULL END)
+      INTO STRICT stamp, most_bytes, is_served, refused_tenants FROM webhook_publish_settings s;
     IF stamp IS DISTINCT FROM known_stamp OR NOT is_served THEN
         RETURN;
     END IF;
 
-    IF num_nonnulls(VARIADIC tenants) > 0 THEN
-        refusals := fencepost_address_faults(tenants, NULL, NULL);
-    END IF;
     -- A loop of small statements, because starting a large one costs more than a lone call's work.
     FOR n IN 1 .. cardinality(event_ids) LOOP
         IF token_ids[n] IS DISTINCT FROM checked THEN
@@ -39,8 +41,9 @@ BEGIN
         END IF;
         CONTINUE WHEN is_allowed IS NOT TRUE
                    OR checked_tenant IS NOT NULL AND tenants[n] IS DISTINCT FROM checked_tenant
-                   OR refusals[n] IS NOT NULL
-                   OR sizes[n] > most_bytes
+                   OR tenants[n] = ANY (refused_tenants)
+                   OR NOT fencepost_is_event_type(event_types[n])
+                   OR sizes[n] NOT BETWEEN 0 AND most_bytes
                    OR content_types[n] ~ '[^ -~]';   -- it becomes a header
         IF idempotency_keys[n] IS NOT NULL THEN
             CONTINUE WHEN (fencepost_take_key(idempotency_keys[n], tenants[n], event_ids[n], macs[n])).first_id IS NOT NULL;
@@ -145,8 +148,9 @@ SELECT fencepost_insert_events(
            tenants => array_agg(s.tenant COLLATE "default" ORDER BY i.n), subscriptions => subscriptions)
   FROM unnest(event_ids, event_types, subscriptions) WITH ORDINALITY AS i(id, event_type, subscription, n)
   LEFT JOIN (SELECT id, tenant FROM webhook_subscriptions WHERE tenant <> '*' AND removed_at IS NULL) s ON s.id = i.subscription
- CROSS JOIN LATERAL (SELECT i.subscription IS NULL AND i.event_type LIKE 'fencepost.%'
-                            OR s.id IS NOT NULL AND i.event_type LIKE 'fencepost.endpoint.%' AS is_allowed) a
+ CROSS JOIN LATERAL (SELECT fencepost_is_event_type(i.event_type) AND payload_bytes[i.n] >= 0
+                            AND (i.subscription IS NULL AND i.event_type LIKE 'fencepost.%'
+                                 OR s.id IS NOT NULL AND i.event_type LIKE 'fencepost.endpoint.%') AS is_allowed) a
 $$;
 
 DROP FUNCTION webhook_publish_notices;

@@ -2,8 +2,8 @@
 
 Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, workers, bulk actions, the
 environment and their views, on the view of the rollups' progress, on retention's row, and at the
-end on the outboxes and the idempotency keys, for catalog changes. Publishers wait meanwhile, at a
-lock on their settings.
+end on events, the outboxes and the idempotency keys, for catalog changes. Publishers wait
+meanwhile, at a lock on their settings.
 """
 
 from alembic import context
@@ -48,5 +48,6 @@ def upgrade() -> None:
     execute_in_views("0150_outcome_views.sql")
     execute_sql("0150_managed.sql")
     execute_sql("0150_app_events.sql")
+    execute_sql("0150_event_checks.sql")
     execute_in_views("0150_twin_views.sql")
     execute_sql("0150_twins.sql")

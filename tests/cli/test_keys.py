@@ -278,15 +278,7 @@ def test_saved_idempotent_api_responses_are_rotated(fencepost, owner):
 
 
 def test_every_encrypted_column_is_rotated(owner):
-    not_rewrapped = {
-        "credential_hash",
-        "link_hash",
-        "key_hash",
-        "mac",
-        "payload",
-        "payload_digest",
-        "wrapped",
-    }
+    not_rewrapped = {"credential_hash", "link_hash", "key_hash", "mac", "payload", "wrapped"}
     columns = owner.execute(
         "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class c"
         " ON c.oid = attrelid AND c.relkind = 'r' AND c.relnamespace = 'public'::regnamespace"

@@ -14,10 +14,6 @@ TRAIL: Final = (
     "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state)"
     " SELECT id, {} FROM webhook_deliveries"
 )
-EVENT: Final = (
-    "INSERT INTO webhook_events (id, content_type, node, event_type, payload_bytes, sealed_by)"
-    " VALUES (gen_random_uuid(), 'a/b', 'n', {})"
-)
 ROLLUP: Final = (
     "INSERT INTO webhook_rollups (subscription_id, starts_at, received, attempts, ended, retries,"
     " delivered, first_delivered, failed, lease_expiries, dead, replayed, discarded, fenced,"
@@ -59,10 +55,6 @@ REFUSED: Final = [
     Refused("state_is_known", SUBSCRIPTION.format("state = 'x', paused_reason = 'x'")),
     Refused("stopped_says_why", SUBSCRIPTION.format("state = 'paused'")),
     Refused("off_says_since", SUBSCRIPTION.format("off_at = now()")),
-    Refused("event_type_form", EVENT.format("repeat('a', 129), 0, NULL")),
-    Refused("event_type_form", EVENT.format("'a b', 0, NULL")),
-    Refused("webhook_events_payload_bytes_check", EVENT.format("'a', -1, NULL")),
-    Refused("webhook_events_sealed_by_check", EVENT.format("'a', 0, 'x'")),
     Refused("state_known", DELIVERY.format("current_state = 'x', next_attempt_at = NULL")),
     Refused("held_has_lease", DELIVERY.format("worker_id = 'a', lease_expires_at = now()")),
     Refused("held_has_lease", DELIVERY.format("lease_expires_at = now()")),

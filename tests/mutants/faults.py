@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from mutants.mutant import HISTORIES, INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
 _ACCOUNT: Final = "tests/dashboard/test_missing_events.py"
+_EVENT_CHECKS: Final = ("tests/publishing/test_event_checks.py",)
 _AS_BEFORE: Final = ("tests/publishing/test_previous_release.py",)
 _CASES: Final = "tests/worker/sending/test_known_failures.py"
 _CRASHES: Final = "tests/system/chaos/test_crashes.py"
@@ -1223,6 +1224,15 @@ FAULTS: Final = [
         "WHERE t.id = tenants[n]) IS NOT NULL",
         "WHERE false) IS NOT NULL",
         _AS_BEFORE,
+    ),
+    *(
+        Fault(what, "migrations/sql/0150_publishing.sql", right, wrong, _EVENT_CHECKS)
+        for what, right, wrong in (
+            ("a call may have any type", "NOT fencepost_is_event_type(event_types[n])", "false"),
+            ("a call may have a negative size", "NOT BETWEEN 0 AND most_bytes", "> most_bytes"),
+            ("our own event may have any type", "fencepost_is_event_type(i.event_type)", "true"),
+            ("our own event may have a negative size", "payload_bytes[i.n] >= 0", "true"),
+        )
     ),
     Fault(
         "jsonb may be nested without limit",
