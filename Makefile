@@ -325,6 +325,9 @@ format: setup $(NODE_PACKAGES) ## format Python, templates, CSS and JavaScript
 docs: setup ## regenerate the reference, and migrations/schema
 	$(BIN)/python scripts/generated.py
 
+schema: setup ## regenerate only migrations/schema, from which new databases start
+	$(BIN)/python scripts/schema_files.py
+
 site: setup ## the manual as a site with search, in site/
 	$(BIN)/python scripts/site_pages.py
 	$(BIN)/zensical build --clean --strict

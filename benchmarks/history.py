@@ -44,7 +44,7 @@ from fencepost.ids import uuid7
 from fencepost.settings import Settings
 from fencepost.stats.periods import MINUTE_ROLLUP_RETENTION
 from fencepost.store.connections import DatabaseRole, connect
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.dead_groups import recount_dead_letters
 from fencepost.subscriptions.signing import generate_secret

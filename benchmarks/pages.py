@@ -53,7 +53,7 @@ from fencepost.settings import Settings
 from fencepost.store.access import identities, logins
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.subscriptions import add_subscription
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.subscriptions.spec import parse_subscription_spec
 from history import (
     BenchmarkError,

@@ -1,4 +1,4 @@
-"""Runs the revisions on the connection provided by ``fencepost.store.schema``."""
+"""Runs the revisions on the connection provided by ``fencepost.store.installation.upgrade``."""
 
 from alembic import context
 

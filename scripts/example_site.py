@@ -34,9 +34,9 @@ from fencepost.store.access.identities import create_token
 from fencepost.store.connections import connect
 from fencepost.store.history import audit, listen
 from fencepost.store.history.deliveries import seal_response
+from fencepost.store.installation.migration import migrate
 from fencepost.store.relay import sources
 from fencepost.store.relay.outbox import outbox_table_ddl
-from fencepost.store.schema import migrate
 from fencepost.store.sending import bodies, leases, settlements, workers
 from fencepost.worker.jobs import bulk, health, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection, StepFunction

@@ -133,10 +133,13 @@ def rewritten(text: str, document: str) -> str:
 def main() -> int:
     """Rewrite the documents, or check them."""
     is_check = "--check" in sys.argv[1:]
-    current = schema_files.files()
-    obsolete = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
+    # The schema comes first, because the databases of the other parts start from it.
+    if not is_check:
+        schema_files.write()
+    elif schema_files.read() != schema_files.files():
+        return 1
     api = _from_dashboard()[1]
-    current[ROOT / "docs/openapi.json"] = json.dumps(api, indent=1) + "\n"
+    current = {ROOT / "docs/openapi.json": json.dumps(api, indent=1) + "\n"}
     current[api_examples.FILE] = api_examples.record()
     examples = json.loads(current[api_examples.FILE])
     for page, text in api_reference.pages(api, examples).items():
@@ -147,11 +150,9 @@ def main() -> int:
         current[path] = rewritten(path.read_text(encoding="utf-8"), document)
     stale = [p for p, text in current.items() if not p.exists() or p.read_text("utf-8") != text]
     if is_check:
-        return int(bool(stale or obsolete))
+        return int(bool(stale))
     for path in stale:
         path.write_text(current[path], encoding="utf-8")
-    for path in obsolete:
-        path.unlink()
     return 0
 
 

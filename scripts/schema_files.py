@@ -1,4 +1,4 @@
-"""Render today's schema for ``migrations/schema``, from a dump of a migrated database.
+"""Write ``migrations/schema``, the baseline, from a dump of a database that ran every revision.
 
 pg_dump finds every object. This module only sorts its entries into subjects, and shortens them.
 """
@@ -6,23 +6,39 @@ pg_dump finds every object. This module only sorts its entries into subjects, an
 import re
 import subprocess
 import tomllib
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+import psycopg
+
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.connections import views_of
-from fencepost.store.schema import migrate
+from fencepost.store.installation import baseline
+from fencepost.store.installation.ddl import TOTAL_LOCK_RETRY_TIME
+from fencepost.store.installation.migration import migrate
+from fencepost.store.installation.migration_lock import connect_with_migration_lock
+from fencepost.store.installation.rights import create_roles_and_schemas
+from fencepost.store.installation.upgrade import run_pending_revisions
+from fencepost.store.rows import fetch_column
+from fencepost.store.schema_version import head_revision
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "migrations" / "schema"
-_GENERATED: Final = "-- Written by `make docs`, for reading. To change the schema, add a migration."
+_GENERATED: Final = (
+    "-- Written by `make docs`, and installed in a new database. To change it, add a migration.\n"
+    f"-- {baseline.SCHEMA} is the installation's schema, and {baseline.VIEWS} that of the tenants'"
+    " views. The rights are in grants.toml."
+)
+_SCHEMA: Final = "dumped_schema"
+"""A name that no revision has in its text, so that all its occurrences can be replaced."""
+_LIST_VALIDATIONS: Final = """
+    SELECT format('ALTER TABLE %s VALIDATE CONSTRAINT %I', conrelid::regclass, conname)
+      FROM pg_constraint WHERE NOT convalidated"""
 _HEADER: Final = re.compile(
     r"^--\n-- Name: (.+); Type: (.+); Schema: (.+); Owner: .*\n--\n", re.MULTILINE
 )
-_COLUMN_GRANT: Final = re.compile(r"^GRANT (\w+\(.+\)) (ON TABLE .+)\n?", re.MULTILINE)
 
 Subjects = Mapping[str, Mapping[str, str]]
 """For each file, the description of each of its objects."""
@@ -30,10 +46,10 @@ Subjects = Mapping[str, Mapping[str, str]]
 
 @dataclass(frozen=True)
 class Entry:
-    """One entry of a dump, such as a table, one of its indexes, or its grants."""
+    """One entry of a dump, such as a table, or one of its indexes."""
 
     object_name: str
-    """The name of the table, view, sequence, function or schema."""
+    """The name of the table, view, sequence or function."""
     kind: str
     is_for_tenants: bool
     sql: str
@@ -43,7 +59,24 @@ def files() -> dict[Path, str]:
     """Return the text of each generated file."""
     subjects = tomllib.loads((FOLDER / "subjects.toml").read_text(encoding="utf-8"))
     texts = by_subject(_list_entries(), subjects)
-    return {FOLDER / f"{name}.sql": f"{_GENERATED}\n\n{text}\n" for name, text in texts.items()}
+    written = {FOLDER / f"{name}.sql": f"{_GENERATED}\n\n{text}\n" for name, text in texts.items()}
+    head = head_revision()
+    return written | {FOLDER / baseline.FINGERPRINT_FILE: f"{head} {baseline.fingerprint(head)}\n"}
+
+
+def read() -> dict[Path, str]:
+    """Return the generated files as they are stored."""
+    stored = [*FOLDER.glob("*.sql"), *FOLDER.glob(baseline.FINGERPRINT_FILE)]
+    return {path: path.read_text(encoding="utf-8") for path in stored}
+
+
+def write() -> None:
+    """Replace the generated files."""
+    current = files()
+    for path in read().keys() - current.keys():
+        path.unlink()
+    for path, text in current.items():
+        path.write_text(text, encoding="utf-8")
 
 
 def by_subject(entries: list[Entry], subjects: Subjects) -> dict[str, str]:
@@ -75,48 +108,49 @@ def _describe(description: str, entries: list[Entry]) -> str:
 
 
 def _comment(comment: str, entries: Iterable[Entry]) -> str:
-    statements = _merge_column_grants("\n".join(entry.sql for entry in entries))
+    statements = "\n".join(entry.sql for entry in entries)
     return "".join(f"-- {line}\n" for line in comment.splitlines()) + statements
 
 
-def _merge_column_grants(sql: str) -> str:
-    """Replace pg_dump's grant for each column by one for each privilege and role."""
-    columns: dict[tuple[str, str], list[str]] = defaultdict(list)
-    for privileges, target in _COLUMN_GRANT.findall(sql):
-        for privilege, column in re.findall(r"(\w+)\((.+?)\)", privileges):
-            columns[target, privilege].append(column)
-    grants = (
-        f"GRANT {privilege} ({', '.join(names)})\n    {target}"
-        for (target, privilege), names in sorted(columns.items())
-    )
-    return "\n".join([_COLUMN_GRANT.sub("", sql).rstrip(), *grants])
+def run_all_revisions(url: str, schema: str) -> None:
+    """Install as a database of the first release has been upgraded, without the baseline."""
+    with connect_with_migration_lock(url, schema, TOTAL_LOCK_RETRY_TIME) as conn:
+        create_roles_and_schemas(conn, schema)
+    run_pending_revisions(url, schema, TOTAL_LOCK_RETRY_TIME, in_use=())
+    migrate(url, schema)
 
 
-def _dump_new_database() -> str:
+def validate_constraints(url: str) -> None:
+    """Validate what a revision has left NOT VALID, so that an upgrade reads no large table."""
+    with psycopg.connect(url) as conn:
+        for statement in fetch_column(conn, _LIST_VALIDATIONS):
+            conn.execute(statement)
+
+
+def _dump_upgraded_database() -> str:
     with (
         TemporaryDirectory(prefix="fencepost-") as folder,
         EmbeddedServer(Path(folder, "server"), configuration={"fsync": "off"}) as server,
     ):
-        migrate(server.url(), "public")
+        run_all_revisions(server.url(), _SCHEMA)
+        validate_constraints(server.superuser_url())
         pg_dump = str(packaged_bin_dir() / "pg_dump")
-        command = [pg_dump, "--schema-only", "--no-owner", server.superuser_url()]
+        command = [pg_dump, "--schema-only", "--no-owner", "--no-acl", server.superuser_url()]
         dump = subprocess.check_output(command, encoding="utf-8")  # noqa: S603
     return dump.rpartition("--\n-- PostgreSQL database dump complete")[0]
 
 
 def _list_entries() -> list[Entry]:
-    entries = list(_parse(_dump_new_database()))
-    # To break a cycle of dependencies, pg_dump creates an empty view and replaces it later.
-    replacements = {
-        entry.object_name: entry for entry in entries if entry.sql.startswith("CREATE OR")
-    }
-    return [
-        replacements.get(entry.object_name, entry)
-        if entry.kind == "VIEW" and not entry.is_for_tenants
-        else entry
-        for entry in entries
-        if entry not in replacements.values()
-    ]
+    entries: list[Entry] = []
+    for entry in _parse(_dump_upgraded_database()):
+        # To break a cycle of dependencies, pg_dump creates an empty view and replaces it later.
+        if entry.sql.startswith("CREATE OR REPLACE VIEW"):
+            view = replace(entry, kind="VIEW", sql=entry.sql.replace(" OR REPLACE", "", 1))
+            heads = [each.sql.split()[:3] for each in entries]
+            entries[heads.index(view.sql.split()[:3])] = view
+        elif entry.kind != "SCHEMA":
+            entries.append(entry)
+    return entries
 
 
 def _parse(dump: str) -> Iterator[Entry]:
@@ -125,11 +159,23 @@ def _parse(dump: str) -> Iterator[Entry]:
         sql = re.sub(r"\n*^SET default_table\w+ = .*", "", text, flags=re.MULTILINE).strip()
         if kind != "FUNCTION":
             sql = sql.replace("\n\n", "\n")
-        sql = re.sub(r"\bpublic\.", "", sql)
+        sql = _without_schema_names(sql)
         # Indexes and statistics have names of their own. The other entries begin with the object's.
         table = re.search(r" (?:ON|FROM) (?:ONLY )?(\w+)(?: USING|;)", sql)
         if kind in {"INDEX", "STATISTICS"} and table:
             object_name = table[1]
         else:
             object_name = re.split(r"\W", re.sub(r"^[A-Z ]+ ", "", name))[0]
-        yield Entry(object_name, kind, schema == views_of("public"), sql)
+        yield Entry(object_name, kind, schema == views_of(_SCHEMA), sql)
+
+
+def _without_schema_names(sql: str) -> str:
+    """Leave the schema to the search path, except in a function's body, which has its caller's."""
+    sql = sql.replace(f"'{_SCHEMA}', 'pg_temp'", f"{_SCHEMA}, pg_temp")
+    sql = sql.replace(views_of(_SCHEMA), baseline.VIEWS).replace(_SCHEMA, baseline.SCHEMA)
+    head, separator, body = sql.partition("\n    AS $")
+    return head.replace(f"{baseline.SCHEMA}.", "") + separator + body
+
+
+if __name__ == "__main__":
+    write()

@@ -33,7 +33,7 @@ from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from fencepost.store.connections import connect
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.worker.jobs.bulk import BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support import WITHOUT_ROLES, cheap_hashes  # noqa: F401 - before anything hashes
@@ -322,7 +322,7 @@ def db_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterat
 
 @pytest.fixture
 def new_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterator[str]:
-    """A new installation as a user gets it, whose SQL names its schema. This takes seconds."""
+    """A new installation as a user gets it, whose SQL names its schema."""
     with fresh_database("template0", untouched=True) as url:
         migrate(url)
         yield url

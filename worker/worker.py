@@ -25,7 +25,7 @@ from fencepost.store.connection_budget import read_connection_limit
 from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
 from fencepost.store.installation.choices import report_of_worker
-from fencepost.store.schema import check_schema_compatible
+from fencepost.store.schema_version import check_schema_compatible
 from fencepost.store.sending.settlements import release_unused_leases
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import SystemdNotifier

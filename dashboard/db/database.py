@@ -26,7 +26,7 @@ from fencepost.store import connections
 from fencepost.store.connection_budget import MAX_DASHBOARD_CONNECTIONS
 from fencepost.store.encodings import unstorable_text_error
 from fencepost.store.installation import checks
-from fencepost.store.schema import check_schema_compatible
+from fencepost.store.schema_version import check_schema_compatible
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from fencepost.dashboard.runtime import ProcessServices
 from fencepost.publish import validate_and_seal_events
 from fencepost.store.connections import is_database_outage
 from fencepost.store.publishing.publish import HttpPublishRequest, publish_http_batch
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 
 log = logging.getLogger(__name__)
 

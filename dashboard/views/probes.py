@@ -32,7 +32,7 @@ from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.history.deliveries import QUICK_COUNT_CAP
 from fencepost.store.history.retention import read_retention_lag
 from fencepost.store.installation import checks
-from fencepost.store.schema import check_schema_compatible
+from fencepost.store.schema_version import check_schema_compatible
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import backlog, dead_groups, endpoints
 from fencepost.store.statistics.figures import (

@@ -31,9 +31,9 @@ from fencepost.store.connections import (
     connect_without_role,
     translate_database_errors,
 )
+from fencepost.store.installation.migration import migrate
 from fencepost.store.queries import load_named_statements
 from fencepost.store.roles import Roles
-from fencepost.store.schema import migrate
 
 _INHERITED_ENV_SETTINGS: Final = (
     "CONCURRENCY", "CONNECT_SECONDS", "DEADLINE_SECONDS", "KEEP_RESPONSES", "LEASE_SECONDS",

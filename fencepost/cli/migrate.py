@@ -3,11 +3,11 @@
 import click
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import Session, audit_actor_name
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations import environments, first_access, migrations, release, split
+from fencepost.operations import migrations
 from fencepost.operations.connections import open_cli_connection
+from fencepost.operations.environment_names import require_name
 from fencepost.settings import Settings
 from fencepost.store.connections import schema_of
 
@@ -63,16 +63,24 @@ def migrate_command(*, split_fleet: bool, despite_missing_keys: bool, **flags: b
     the first time.
     """
     configured = Settings.load(program="migrate")
-    environments.require_name(configured)
-    upcoming = release.load_new_settings() if configured.platform else None
-    if upcoming:
+    require_name(configured)
+    upcoming = None
+    if configured.platform:
+        from fencepost.operations.release import load_new_settings
+
+        upcoming = load_new_settings()
         click.echo(f"The web process will answer for {', '.join(upcoming.trusted_hosts)}.")
     with ensure_database_running(configured) as settings:
         if upcoming:
-            release.check_against_database(
+            from fencepost.operations.release import check_against_database
+
+            check_against_database(
                 upcoming, despite_missing_keys=despite_missing_keys, say=print_to_stderr
             )
         if split_fleet:
+            from fencepost.cli.session import audit_actor_name
+            from fencepost.operations import split
+
             with_keys = Settings.load(program="command")
             split.split_fleet(with_keys, actor=audit_actor_name(), echo=click.echo)
         revision = migrations.migrate_and_store_settings(settings, say=print_to_stderr, **flags)
@@ -85,6 +93,9 @@ def set_up_first_access(settings: Settings) -> None:
     """Add the administrator and the token that the settings hold, and say what happened."""
     if not (settings.admin_password or settings.admin_token):
         return
+    from fencepost.cli.session import Session
+    from fencepost.operations import first_access
+
     with open_cli_connection(settings, "owner") as conn:
         db = Session(conn, settings, "owner")
         if settings.admin_password:

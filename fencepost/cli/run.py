@@ -43,7 +43,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
         environ["FENCEPOST_TRANSPORT"] = transport
     settings = Settings.load(environ, require=("keys", "endpoint_keys"), program="worker")
     if not settings.environment:
-        from fencepost.operations.environments import require_name  # noqa: PLC0415 - large
+        from fencepost.operations.environment_names import require_name  # noqa: PLC0415 - large
 
         require_name(settings)
     name_arguments = [] if name is None else ["--name", name]

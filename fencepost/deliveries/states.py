@@ -101,7 +101,6 @@ UNDER_LEASE: Final = frozenset({State.LEASED, State.ATTEMPTED})
 """Under lease. The claim, heartbeat, reaper, CHECK constraint and index all use this set."""
 FINISHED: Final = frozenset({State.DELIVERED, State.DLQ})
 UNFINISHED: Final = tuple(sorted(set(State) - FINISHED))
-INITIAL: Final = frozenset({State.RECEIVED, State.ENCRYPTED})  # a delivery starts in one
 
 
 class Phase(StrEnum):

@@ -3,7 +3,7 @@
 from fencepost.operations.context import OperationContext
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.publishing import compression
-from fencepost.store.schema import check_schema_compatible
+from fencepost.store.schema_version import check_schema_compatible
 
 
 def set_compression(ctx: OperationContext, *, compress: bool) -> None:

@@ -11,7 +11,7 @@ from fencepost.settings import Settings
 from fencepost.store.connections import read_single_login, schema_of
 from fencepost.store.installation import environment, objects
 from fencepost.store.installation.choices import store_choices
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 
 type _Say = Callable[[str], object]
 

@@ -13,7 +13,7 @@ from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.installation.environment import judge_name
-from fencepost.store.schema import current_revision, head_revision
+from fencepost.store.schema_version import current_revision, head_revision
 
 
 def load_new_settings() -> Settings:

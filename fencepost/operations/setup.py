@@ -19,8 +19,9 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.errors import ConflictError, DatabaseUnavailableError, SettingsError
 from fencepost.local import readiness, units
-from fencepost.operations import environments, release
+from fencepost.operations import release
 from fencepost.operations.connections import open_cli_connection
+from fencepost.operations.environment_names import advise_on_name, require_name
 from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.settings import Settings, host
 from fencepost.settings.database_url import parse_database_url
@@ -30,7 +31,7 @@ from fencepost.store import connection_budget
 from fencepost.store.connections import connect_without_role, find_schema, translate_database_errors
 from fencepost.store.installation import own_roles, rights
 from fencepost.store.installation import setup as store
-from fencepost.store.schema import head_revision, revision_from_pg_catalog
+from fencepost.store.schema_version import head_revision, revision_from_pg_catalog
 
 KEY_FILES: Final = ("keys", "endpoint-keys")
 _SECRETS_TO_MAKE: Final = (*KEY_FILES, "secret-key")
@@ -89,7 +90,7 @@ def plan(choices: Choices, say: Callable[[str], object]) -> list[Step]:
         wanted = _choose_settings(choices, configured, named)
         new = {name: text for name, text in wanted.items() if text and name not in configured}
         settings = _check_settings(new, choices.owner_url, say)
-        environments.require_name(settings)
+        require_name(settings)
         if is_joining and not host.path_of(_NOT_STARTED_YET).exists():
             say(_advise_on_joining())
         if is_installed and (revision_from_pg_catalog(conn) or "") < head_revision():
@@ -171,7 +172,7 @@ def _choose_settings(
     environment = configured.get("FENCEPOST_ENVIRONMENT")
     _refuse_change("FENCEPOST_ENVIRONMENT", environment, choices.environment)
     if not (environment or choices.environment):
-        advice = environments.advise_on_name(choices.owner_url, schema)
+        advice = advise_on_name(choices.owner_url, schema)
         wanted["FENCEPOST_ENVIRONMENT"] = choices.ask_environment(advice)
     return wanted
 

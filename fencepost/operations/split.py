@@ -15,15 +15,17 @@ from psycopg.errors import InsufficientPrivilege
 from fencepost.errors import ConflictError, DatabaseUnavailableError, SettingsError
 from fencepost.relay.sources import SourceSettings
 from fencepost.settings import Settings
-from fencepost.store import schema
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import schema_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation import split as store
+from fencepost.store.installation.migration import is_fleet
+from fencepost.store.installation.migration_lock import connect_with_migration_lock
 from fencepost.store.installation.split import Node, StoredSource
 from fencepost.store.relay.outbox import SourceError
 from fencepost.store.relay.sources import decrypt_url
 from fencepost.store.relay.visits import visit_sources
+from fencepost.store.schema_version import current_revision
 
 _REVISION_OF_0_8: Final = "0134"
 _SOURCE_TIMEOUT_SECONDS: Final = 120
@@ -58,11 +60,11 @@ def split_fleet(settings: Settings, *, actor: str, echo: Callable[[str], object]
         raise SettingsError("FENCEPOST_DATABASE_URL: set it to the node that you want to split")
     patience = ddl.TOTAL_LOCK_RETRY_TIME
     with (
-        schema.connect_with_migration_lock(url, settings.schema, patience) as conn,
+        connect_with_migration_lock(url, settings.schema, patience) as conn,
         ExitStack() as stack,
     ):
         try:
-            if schema.is_fleet(conn):
+            if is_fleet(conn):
                 _split(_connect_to_nodes(conn, url, schema_of(conn), stack), settings, actor, echo)
             else:
                 echo("This database is in no fleet, so there is nothing to split.")
@@ -89,7 +91,7 @@ def _connect_to_nodes(conn: Connection[Any], url: str, in_schema: str, stack: Ex
             raise SplitRefusedError(
                 f"node {node.name} is being split or migrated. Take one node at a time."
             )
-    return _Fleet(conns, {node: each for node, each in conns.items() if schema.is_fleet(each)})
+    return _Fleet(conns, {node: each for node, each in conns.items() if is_fleet(each)})
 
 
 def _split(fleet: _Fleet, settings: Settings, actor: str, echo: Callable[[str], object]) -> None:
@@ -121,7 +123,7 @@ def _split(fleet: _Fleet, settings: Settings, actor: str, echo: Callable[[str], 
 
 def _check_nodes(fleet: _Fleet) -> None:
     for node, conn in fleet.conns.items():
-        if (schema.current_revision(conn) or "") < _REVISION_OF_0_8:
+        if (current_revision(conn) or "") < _REVISION_OF_0_8:
             raise SplitRefusedError(
                 f"node {node.name} lacks the schema of 0.8.0."
                 " With 0.8.0, run: fencepost migrate --all-nodes"

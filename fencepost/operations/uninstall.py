@@ -9,11 +9,11 @@ from fencepost.settings import Settings
 from fencepost.store.connections import take_role
 from fencepost.store.installation import ddl, uninstall
 from fencepost.store.installation.grants import list_misowned_objects
+from fencepost.store.installation.migration_lock import connect_with_migration_lock
 from fencepost.store.installation.objects import SchemaObject, list_installed_objects
-from fencepost.store.schema import (
+from fencepost.store.schema_version import (
     MISSING_GRANTS_MESSAGE,
     check_schema_compatible,
-    connect_with_migration_lock,
     head_revision,
 )
 

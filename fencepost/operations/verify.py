@@ -13,7 +13,7 @@ from fencepost.store.history.verify import (
     verify_database,
 )
 from fencepost.store.rows import read_database_time
-from fencepost.store.schema import check_schema_compatible
+from fencepost.store.schema_version import check_schema_compatible
 
 _PAUSE_TO_WORK_RATIO: Final = 0.5  # pause after each statement, as a fraction of its duration
 

@@ -1,7 +1,7 @@
 -- Repairs that every `migrate` runs after the revisions.
 
 -- name: restore_seed_rows
--- Restore the seed rows that migrations insert. A schema-only dump lacks them, and test frameworks truncate them.
+-- The rows that every installation has. The baseline and a schema-only dump lack them, and test frameworks truncate them.
 INSERT INTO webhook_alerts_evaluated SELECT WHERE NOT EXISTS (SELECT FROM webhook_alerts_evaluated);
 INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS (SELECT FROM webhook_catalogue_version);
 INSERT INTO webhook_dead_groups_counted SELECT WHERE NOT EXISTS (SELECT FROM webhook_dead_groups_counted);

@@ -3,8 +3,6 @@
 Locks: ACCESS EXCLUSIVE on the worker registry, for a catalog change.
 """
 
-from alembic import context
-
 from fencepost.store.schema import execute_sql
 
 revision = "0094"
@@ -14,5 +12,4 @@ down_revision = "0093"
 def upgrade() -> None:
     """Keep an existing installation open to new names, since it may already use several."""
     conn = execute_sql("0094_environment.sql")
-    is_upgrade = not context.config.attributes.get("is_new")
-    conn.execute("INSERT INTO webhook_environment (is_open) VALUES (%s)", (is_upgrade,))
+    conn.execute("INSERT INTO webhook_environment (is_open) VALUES (true)")

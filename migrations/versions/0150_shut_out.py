@@ -19,8 +19,7 @@ def upgrade() -> None:
     """Rows come first, because changing them blocks no publisher."""
     # A publisher must not be left inside a function that names what is dropped here. So earlier
     # revisions replace such functions, and their callers are waited for.
-    if not context.config.attributes["is_new"]:
-        wait_for_open_transactions(execute_sql(), context.config.attributes["patience"])
+    wait_for_open_transactions(execute_sql(), context.config.attributes["patience"])
     execute_sql("0150_retention.sql")
     execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0150_retry_statuses.sql")

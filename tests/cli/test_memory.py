@@ -12,7 +12,7 @@ from fencepost import shapes
 from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.resources import resource_path
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from support.dashboard import start, stop
 from support.ports import free_port
 from support.programs import Running

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from fencepost.cli.root import cli
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from support.commands import Commands
 
 

@@ -11,7 +11,7 @@ import pytest
 from fencepost.operations.checks.schema import check_schema_encoding_bloat
 from fencepost.store.installation import bloat
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
-from fencepost.store.schema import MIGRATION_LOCK_KEY
+from fencepost.store.installation.migration_lock import MIGRATION_LOCK_KEY
 from fencepost.worker.jobs import reindex, retention, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_subscription, stop_time

@@ -9,7 +9,7 @@ from psycopg import Connection
 
 from fencepost.errors import NotFoundError
 from fencepost.store.history.timelines import TRAIL_ROWS_PER_PAGE, read_detailed_delivery
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from support.factories import make_deliveries, make_subscription
 from support.transitions import deliver, fail
 

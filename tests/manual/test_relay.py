@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.commands import Commands, Terminal, steps
 from support.factories import subscribe
 from support.manual import guide

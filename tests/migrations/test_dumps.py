@@ -10,7 +10,7 @@ import pytest
 from fencepost import publish
 from fencepost.producer import Producer
 from fencepost.store.history.events import read_decrypted_payload
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.text import mask_url
 from fencepost.worker.worker import Worker
 from support.commands import Commands

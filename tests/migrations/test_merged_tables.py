@@ -10,8 +10,9 @@ import pytest
 
 from fencepost.errors import SchemaError
 from fencepost.store.installation import ddl, transactions
+from fencepost.store.installation.migration import migrate
 from fencepost.store.rows import fetch_column, fetch_value
-from fencepost.store.schema import current_revision, head_revision, migrate
+from fencepost.store.schema_version import current_revision, head_revision
 from support.factories import pass_time
 from support.host_app import as_login
 from support.programs import PREVIOUS

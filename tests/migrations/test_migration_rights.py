@@ -10,8 +10,9 @@ from psycopg.conninfo import make_conninfo
 from fencepost.errors import SchemaError
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.installation import rights
+from fencepost.store.installation.migration import migrate
 from fencepost.store.roles import USUAL_ROLES
-from fencepost.store.schema import head_revision, migrate
+from fencepost.store.schema_version import head_revision
 from support import ROOT
 
 

@@ -14,8 +14,8 @@ from psycopg import Connection
 
 from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
-from fencepost.store.publishing import compression
-from fencepost.store.schema import check_schema_compatible, current_revision, head_revision, migrate
+from fencepost.store.installation.migration import migrate
+from fencepost.store.schema_version import check_schema_compatible, current_revision, head_revision
 from support.programs import PREVIOUS
 
 pytestmark = pytest.mark.slow
@@ -102,17 +102,3 @@ def test_newer_schema_is_accepted_unless_serves_from_excludes_this_release(db_ur
         for use in (lambda: check_schema_compatible(conn), lambda: migrate(db_url)):
             with pytest.raises(SchemaError, match=r"serves versions from 9998 on.*upgrade"):
                 use()
-
-
-def test_an_interrupted_installation_is_finished_as_a_new_one(fresh_database, monkeypatch):
-    def interrupt(*_, **__):
-        raise KeyboardInterrupt
-
-    with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
-        with monkeypatch.context() as patched:
-            patched.setattr("fencepost.store.installation.grants.restore_grants", interrupt)
-            with pytest.raises(KeyboardInterrupt):
-                migrate(url)
-        assert "0001" < current_revision(conn) < head_revision()
-        migrate(url)
-        assert compression.read_choice(conn) is True

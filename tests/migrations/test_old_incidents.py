@@ -12,8 +12,8 @@ from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.installation.environment import accept_environment
+from fencepost.store.installation.migration import migrate
 from fencepost.store.rows import read_database_time
-from fencepost.store.schema import migrate
 from fencepost.worker.jobs.health import send_notices
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker

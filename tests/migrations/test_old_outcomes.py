@@ -7,8 +7,9 @@ import psycopg
 import pytest
 
 from fencepost.stats.figures import DAY, round_up_to_period
+from fencepost.store.installation.migration import migrate
 from fencepost.store.rows import fetch_value, read_database_time
-from fencepost.store.schema import current_revision, head_revision, migrate
+from fencepost.store.schema_version import current_revision, head_revision
 from fencepost.store.statistics.outcomes import read_known_since
 from fencepost.store.statistics.rollups import roll_up_new_trail_rows
 from support.factories import stop_time

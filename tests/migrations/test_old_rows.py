@@ -6,8 +6,8 @@ from alembic import command
 
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.installation import environment
+from fencepost.store.installation.migration import migrate
 from fencepost.store.publishing import compression
-from fencepost.store.schema import migrate
 from fencepost.worker.worker import Worker
 from support.dumps import Dump, Tunnel
 from support.host_app import run

@@ -5,7 +5,7 @@ import json
 import psycopg
 import pytest
 
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.commands import Commands
 from support.factories import make_deliveries
 from support.host_app import as_login, run

@@ -10,7 +10,7 @@ from alembic import command
 from fencepost.resources import resource_path
 from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.text import _COMMON_PATH_SEGMENTS, mask_url
 from support.dumps import Dump
 from support.host_app import run

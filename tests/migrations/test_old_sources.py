@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from alembic import command
 
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.factories import make_subscription
 from support.host_app import as_login, run
 

@@ -7,7 +7,7 @@ import pytest
 from alembic import command
 
 from fencepost.errors import SchemaError
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.host_app import as_login, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]

@@ -13,7 +13,7 @@ from fencepost import publish, testing
 from fencepost.errors import SettingsError
 from fencepost.producer import Producer, _producer_of_this_process
 from fencepost.store.connections import connect, schema_of
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.worker.worker import Worker
 from support import libraries
 from support.commands import Commands

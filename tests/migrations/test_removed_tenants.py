@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.local.postgres import packaged_bin_dir
 from fencepost.store.connections import confine_to_tenant
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.leaks import STEM, find, mark
 
 pytestmark = pytest.mark.slow

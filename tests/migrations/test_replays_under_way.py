@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.models import Replay
 from fencepost.store.history.verify import verify_database
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending import bulk, replays
 from support import factories, transitions
 from support.programs import PREVIOUS

@@ -10,8 +10,8 @@ from psycopg import Connection, sql
 from psycopg.conninfo import make_conninfo
 
 from fencepost.local.postgres import EmbeddedServer
+from fencepost.store.installation.migration import migrate
 from fencepost.store.roles import USUAL_ROLES
-from fencepost.store.schema import migrate
 
 WORKER = {
     "DELETE": {

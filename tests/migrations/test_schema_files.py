@@ -9,8 +9,7 @@ TABLE = Entry("orders", "TABLE", is_for_tenants=False, sql="CREATE TABLE orders 
 
 @pytest.mark.slow
 def test_the_published_schema_is_current():
-    published = {path: path.read_text("utf-8") for path in schema_files.FOLDER.glob("*.sql")}
-    assert published == schema_files.files(), "run: make docs"
+    assert schema_files.read() == schema_files.files(), "run: make docs"
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from fencepost.store.installation import split
-from fencepost.store.schema import MIGRATION_LOCK_KEY
+from fencepost.store.installation.migration_lock import MIGRATION_LOCK_KEY
 from fencepost.text import mask_url
 from fencepost.worker.worker import Worker
 from support.commands import Commands

@@ -22,7 +22,8 @@ import psycopg
 
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
-from fencepost.store.schema import head_revision, migrate
+from fencepost.store.installation.migration import migrate
+from fencepost.store.schema_version import head_revision
 from mutants import faults, guards
 from mutants.mutant import Mutant
 from mutants.tree import MutantResult, Tree

@@ -68,8 +68,8 @@ FAULTS: Final = [
             (
                 "drops what an open transaction may still use",
                 "versions/0150_shut_out.py",
-                'not context.config.attributes["is_new"]',
-                "False",
+                "    wait_for_open_transactions(",
+                "    print(",
             ),
         )
     ),
@@ -1261,6 +1261,13 @@ FAULTS: Final = [
         "unseen.lag, kept.lag",
         "unseen.lag",
         ("tests/history/test_retention_batches.py",),
+    ),
+    Fault(
+        "a stale baseline is installed",
+        "fencepost/store/installation/baseline.py",
+        "written_from != fingerprint(revision)",
+        "False",
+        ("tests/migrations/test_baseline.py",),
     ),
     Fault(
         "a recount skips dead letters that died at the same time",

@@ -78,15 +78,21 @@ class Tree:
         began = time.monotonic()
         path = self.folder / mutant.file
         was = path.read_bytes() if path.exists() else None
+        is_fresh = was is not None and mutant.file.startswith(_SCHEMA_SOURCES)
+        baseline = {file: file.read_bytes() for file in self.folder.glob("migrations/schema/*")}
         self._write(path, mutant.text.encode())
         killer = None
         try:
+            if is_fresh:  # or the stale baseline would fail every test
+                command = ["nice", self._python, "scripts/schema_files.py"]
+                subprocess.run(command, cwd=self.folder, check=True, capture_output=True)
             for tests in sorted(mutant.tests, key=lambda file: not hint.startswith(file)):
-                is_fresh = was is not None and mutant.file.startswith(_SCHEMA_SOURCES)
                 if killer := self.run(tests, f"--like={hint}", is_fresh=is_fresh):
                     break
         finally:
             self._write(path, was)
+            for file, text in baseline.items():
+                file.write_bytes(text)
         return MutantResult(killer, time.monotonic() - began)
 
     def run(self, tests: str, *more: str, is_fresh: bool = False) -> str | None:

@@ -10,7 +10,7 @@ from fencepost.dashboard.db.models import db as models
 from fencepost.producer import Producer
 from fencepost.store.access import identities
 from fencepost.store.connections import configure_migration_session, connect, connect_without_role
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.commands import Commands
 from support.dashboard import Api
 from support.postgres import pooling

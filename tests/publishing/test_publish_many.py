@@ -18,7 +18,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.events import InvalidJsonError
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch, publish_test_to_subscription
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.factories import report_worker
 from support.transitions import acting_as
 

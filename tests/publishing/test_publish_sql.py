@@ -9,9 +9,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.installation.choices import read_choices
-from fencepost.store.publishing import publish
-from fencepost.store.schema import migrate
+from fencepost.store.installation.choices import read_choices, save_publish_settings
+from fencepost.store.installation.migration import migrate
 from support.postgres import unusual_strings
 
 ACCEPTED = "SELECT webhook_publish('order.paid', '[]')"
@@ -253,7 +252,7 @@ def test_sealed_publish_returns_the_first_id_and_mac_for_a_repeated_key(
 
 def test_require_sealed_rejects_plaintext_publishing(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
-    publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=2)
+    save_publish_settings(conn, require_sealed=True, max_payload_bytes=2)
     assert read_choices(conn) == {"require_sealed": "1", "max_payload_bytes": "2"}
     conn.execute("SET ROLE fencepost_producer")
     error = refusal(conn, ACCEPTED)
@@ -265,7 +264,7 @@ def test_require_sealed_rejects_plaintext_publishing(conn: Connection[Any]) -> N
 
 def test_payload_limit_stored_in_the_database_is_enforced(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
-    publish.save_publish_settings(conn, require_sealed=False, max_payload_bytes=2)
+    save_publish_settings(conn, require_sealed=False, max_payload_bytes=2)
     conn.execute("SET ROLE fencepost_producer")
     conn.execute(ACCEPTED)
     error = refusal(conn, "SELECT webhook_publish('order.paid', '[1]')")
@@ -380,7 +379,7 @@ def test_invalid_json_is_refused_with_the_name_of_the_json_function(producer):
 
 def test_require_sealed_rejects_the_json_function(conn):
     conn.execute("SET ROLE fencepost_owner")
-    publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=100)
+    save_publish_settings(conn, require_sealed=True, max_payload_bytes=100)
     assert "only sealed" in str(refusal(conn, "SELECT webhook_publish_json('a', '{}')"))
 
 

@@ -14,7 +14,7 @@ from psycopg.types.json import Jsonb
 from fencepost import IdempotencyConflictError, InvalidInputError, publish, testing
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch, publish_test_to_subscription
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING, FanOutLeaseLimits
 from fencepost.store.sending.refused_rows import read_refused_row_groups

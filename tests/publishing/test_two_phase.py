@@ -15,7 +15,7 @@ from fencepost import NotInTransactionError, apublish, publish, testing
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.producer import Producer
 from fencepost.receiver import Inbox
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support import libraries
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]

@@ -16,7 +16,8 @@ from fencepost.publish import publish, publish_event_batch
 from fencepost.receiver import Inbox
 from fencepost.store import queries
 from fencepost.store.connections import connect
-from fencepost.store.schema import head_revision, migrate
+from fencepost.store.installation.migration import migrate
+from fencepost.store.schema_version import head_revision
 from fencepost.testing import published
 from fencepost.worker.worker import Worker
 from support import libraries

@@ -8,7 +8,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.store import queries
 from fencepost.store.access import identities
 from fencepost.store.connections import connect
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.commands import Commands
 from support.dashboard import Api
 

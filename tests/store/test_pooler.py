@@ -29,7 +29,7 @@ from fencepost.operations.checks.database import check_listen_notify
 from fencepost.producer import Producer
 from fencepost.receiver import Inbox
 from fencepost.store.connections import DatabaseRole, confine_to_tenant, connect, views_of
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.sending.fanout import NotifyListener

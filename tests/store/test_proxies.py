@@ -13,8 +13,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.errors import SchemaError
 from fencepost.store.connections import connect, is_through_pooler
+from fencepost.store.installation.migration import migrate
 from fencepost.store.pooling import is_transaction_pooled, server_pid
-from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.worker import Worker
 from support.commands import Commands

@@ -95,5 +95,5 @@ def test_check_constraints_have_the_declared_choices_and_bounds():
 
 def test_the_tenants_view_has_every_option():
     schema = SCHEMA_FILE.read_text(encoding="utf-8")
-    view = re.search(r"(?s)CREATE VIEW \w+\.webhook_subscriptions AS(.*?)FROM", schema)
+    view = re.search(r"(?s)CREATE VIEW @views@\.webhook_subscriptions AS(.*?)FROM", schema)
     assert OPTIONS_BY_NAME.keys() - set(re.findall(r"\w+", view[1])) == set()

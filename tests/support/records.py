@@ -27,7 +27,7 @@ from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.access import identities, logins
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     claim_due_deliveries,

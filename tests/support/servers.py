@@ -12,7 +12,7 @@ import psycopg
 
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support import leftovers
 from support.postgres import halt, postmaster
 from support.records import Records

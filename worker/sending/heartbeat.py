@@ -14,7 +14,7 @@ from psycopg import Connection
 from fencepost.errors import SchemaError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Lease
 from fencepost.store.connections import is_database_outage
-from fencepost.store.schema import check_schema_compatible
+from fencepost.store.schema_version import check_schema_compatible
 from fencepost.store.sending.leases import (
     read_server_start_and_now,
     reclaim_expired_leases,

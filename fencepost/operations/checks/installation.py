@@ -29,7 +29,8 @@ from fencepost.store.health.status import DatabaseStatus
 from fencepost.store.installation import environment
 from fencepost.store.installation.choices import read_choices
 from fencepost.store.publishing.publish import require_publish_settings
-from fencepost.store.schema import check_schema_compatible, describe_failed_restore
+from fencepost.store.repairs import describe_failed_restore
+from fencepost.store.schema_version import check_schema_compatible
 
 
 def run_all_checks() -> Iterator[DoctorFinding]:

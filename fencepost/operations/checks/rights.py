@@ -23,7 +23,7 @@ from fencepost.store.installation.objects import (
 )
 from fencepost.store.repairs import BOTH_SCHEMAS_ADVICE
 from fencepost.store.roles import Roles
-from fencepost.store.schema import head_revision, revision_from_pg_catalog
+from fencepost.store.schema_version import head_revision, revision_from_pg_catalog
 from fencepost.text import requote
 
 _MIGRATE_COMMAND: Final = "fencepost migrate"

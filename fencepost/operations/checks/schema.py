@@ -8,7 +8,7 @@ from psycopg import Connection
 from fencepost.operations.checks.findings import MEGABYTE, DoctorFinding, ok, problem, warning
 from fencepost.store.installation import bloat, checks
 from fencepost.store.repairs import RESTORE_ADVICE
-from fencepost.store.schema import current_revision, head_revision
+from fencepost.store.schema_version import current_revision, head_revision
 
 
 def check_revision_and_triggers(conn: Connection[Any]) -> Iterator[DoctorFinding]:

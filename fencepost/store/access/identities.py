@@ -51,7 +51,7 @@ from fencepost.store.history.audit import (
 )
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_one, read_database_time
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from fencepost.text import check_email_address, check_single_line_text
 
 _SQL = load_named_statements("access/identities.sql", revision=head_revision())

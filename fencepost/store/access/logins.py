@@ -26,7 +26,7 @@ from fencepost.models import Session, User
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 
 _SQL = load_named_statements(
     "access/logins.sql",

@@ -14,10 +14,10 @@ from psycopg import Connection
 from psycopg.pq import ExecStatus
 
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
+from fencepost.store.installation.migration_lock import MIGRATION_LOCK_KEY
 from fencepost.store.installation.objects import list_table_names
 from fencepost.store.queries import load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
-from fencepost.store.schema import MIGRATION_LOCK_KEY
 
 _SQL = load_named_statements("installation/bloat.sql")
 

@@ -7,7 +7,6 @@ from psycopg.types.json import Jsonb
 
 from fencepost.settings import Settings, is_same_choice
 from fencepost.settings.choices import ENFORCED_IN_SQL, LIMITS_OF_ONE_WORKER, Chooser, changes_by
-from fencepost.store.publishing.publish import save_publish_settings
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("installation/choices.sql")
@@ -41,6 +40,14 @@ def store_choices(conn: Connection[Any], settings: Settings, chooser: Chooser) -
         for name, text in changes.items()
         if name in stored and not is_same_choice(name, text, stored[name])
     ]
+
+
+def save_publish_settings(
+    conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int
+) -> None:
+    """Store what the publishing functions enforce, as the owner role. The caller commits."""
+    params = {"require_sealed": require_sealed, "max_payload_bytes": max_payload_bytes}
+    conn.execute(_SQL.save_publish_settings, params)
 
 
 def report_of_worker(settings: Settings) -> dict[str, str]:

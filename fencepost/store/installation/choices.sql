@@ -8,6 +8,11 @@ SELECT 'require_sealed', '1' FROM webhook_publish_settings WHERE require_sealed
  UNION ALL
 SELECT 'max_payload_bytes', max_payload_bytes::text FROM webhook_publish_settings WHERE max_payload_bytes <> 262144
 
+-- name: save_publish_settings
+UPDATE webhook_publish_settings
+   SET require_sealed = %(require_sealed)s, max_payload_bytes = %(max_payload_bytes)s
+ WHERE (require_sealed, max_payload_bytes) IS DISTINCT FROM (%(require_sealed)s, %(max_payload_bytes)s::integer)
+
 -- name: store_choices
 INSERT INTO webhook_settings (name, value)
 SELECT key, value FROM jsonb_each_text(%(choices)s) ORDER BY key

@@ -75,11 +75,14 @@ def retry_on_lock_timeout[ResultT](
         try:
             with _lock_timeout.set(next(timeouts)):
                 return attempt()
-        except _LOCK_CONFLICT_ERRORS as error:
+        # The server's table of locks can fill up if dozens of test databases are installed at once.
+        except (*_LOCK_CONFLICT_ERRORS, errors.OutOfMemory) as error:
             # Start the clock at the first lock timeout: an index build before it may take minutes.
             if deadline is None:
                 deadline = time.monotonic() + patience.total_seconds()
             if time.monotonic() >= deadline:
+                if isinstance(error, errors.OutOfMemory):
+                    raise
                 raise TableLockedError from error
         threading.Event().wait(_RETRY_DELAY_SECONDS)
         _interrupt_autovacuum(conn)

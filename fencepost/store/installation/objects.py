@@ -1,32 +1,25 @@
 """Identifies Fencepost's database objects, even after a restore has changed their owner.
 
 The application may use the same schema and the prefix ``webhook_``, so our objects' names are read
-from the migrations.
+from the baseline, or for an older schema from its revisions.
 """
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any, Final, Literal
 
 from psycopg import Connection
 
-from fencepost.resources import resource_path
 from fencepost.store.connections import views_of
+from fencepost.store.installation import baseline, old_revisions
 from fencepost.store.queries import load_named_statements
 from fencepost.store.roles import Roles
 from fencepost.store.rows import fetch_all, fetch_column
+from fencepost.store.schema_version import head_revision
 
 _SQL: Final = load_named_statements("installation/objects.sql")
 
 ALEMBIC_VERSION_TABLE: Final = "fencepost_schema_version"
-
-_CREATE_OR_DROP_PATTERN: Final = re.compile(
-    r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED |MATERIALIZED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)",
-    re.MULTILINE,
-)
-_RENAME_PATTERN: Final = re.compile(r"^ALTER TABLE (\w+) RENAME TO (\w+)", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,49 +107,16 @@ def list_name_clashes(
     conn: Connection[Any], schema: str, current: str | None, target: str
 ) -> list[str]:
     """Return the application's tables and views whose names a pending revision needs."""
-    needed_names = _object_names_at_revision(target, of_functions=False)
-    current_names = _object_names_at_revision(current or "", of_functions=False)
-    new_names = needed_names - current_names
+    new_names = set(list_table_names(target))
+    if current:
+        new_names -= set(list_table_names(current))
     return fetch_column(
         conn, _SQL.list_name_clashes, {"schema": schema, "relations": list(new_names)}
     )
 
 
-def list_tables_of_later_revisions(installed: Sequence[SchemaObject], current: str) -> list[str]:
-    """Return the tables of ours that exist although a pending revision is to create them."""
-    later = {
-        name
-        for number, is_created, kind, name in _read_creates_and_drops()
-        if number > current and is_created and kind == "TABLE"
-    }
-    later -= _object_names_at_revision(current, of_functions=False)
-    return [each.name for each in installed if each.name in later and each.kind == "TABLE"]
-
-
 def _object_names_at_revision(revision: str, *, of_functions: bool) -> set[str]:
-    """Return the names that were created up to a revision, and not dropped by a later one."""
-    names = set() if of_functions else {ALEMBIC_VERSION_TABLE}  # Alembic creates the version table
-    for number, is_created, kind, name in _read_creates_and_drops():
-        if number > revision or (kind == "FUNCTION") != of_functions:
-            continue
-        if is_created:
-            names.add(name)
-        else:
-            names.discard(name)
-    return names
-
-
-@cache
-def _read_creates_and_drops() -> list[tuple[str, bool, str, str]]:
-    """Return the revisions' CREATE and DROP statements, by revision and with drops first."""
-    return sorted(
-        (file.name.partition("_")[0], verb == "CREATE", kind, name)
-        for file in (resource_path("migrations") / "sql").glob("*.sql")
-        for verb, kind, name in _CREATE_OR_DROP_PATTERN.findall(
-            _expand_renames(file.read_text(encoding="utf-8"))
-        )
-    )
-
-
-def _expand_renames(ddl: str) -> str:
-    return _RENAME_PATTERN.sub(r"DROP TABLE \1\nCREATE TABLE \2", ddl)
+    if revision >= head_revision():
+        return baseline.list_names(of_functions=of_functions)
+    names = old_revisions.list_names(revision, of_functions=of_functions)
+    return names if of_functions else names | {ALEMBIC_VERSION_TABLE}  # which Alembic created

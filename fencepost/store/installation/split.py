@@ -10,10 +10,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
 from fencepost.store.connections import connect_without_role, translate_database_errors
+from fencepost.store.installation.migration_lock import MIGRATION_LOCK_KEY
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import SourceOutboxTable
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
-from fencepost.store.schema import MIGRATION_LOCK_KEY
 
 _SQL: Final = load_named_statements("installation/split.sql")
 _ADDRESS_OPTIONS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")

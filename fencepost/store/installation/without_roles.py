@@ -9,7 +9,6 @@ Nothing but our code keeps such a request from changing rows that it may only re
 an operator's function.
 """
 
-import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -22,9 +21,6 @@ from fencepost.store.rows import fetch_column
 
 _SQL: Final = load_named_statements("installation/objects.sql")
 _MARK: Final = "fencepost_without_roles"
-_GRANT_PATTERN: Final = re.compile(
-    rb"\bGRANT [A-Z][^;]*?\sTO fencepost_\w+(,\s*fencepost_\w+)*",
-)
 
 
 def mark(conn: Connection[Any], schema: str) -> None:
@@ -54,11 +50,6 @@ def hide_tables(conn: Connection[Any], schema: str, objects: Sequence[SchemaObje
 def unhide_tables(conn: Connection[Any], schema: str) -> None:
     """Free the tables' names, for a transaction that defines views and then hides the rest."""
     _drop_types(conn, schema, _list_types(conn, schema) - {_MARK})
-
-
-def omit_grants(statements: bytes) -> bytes:
-    """Replace an early revision's grants to our roles, which may be inside ``EXECUTE``."""
-    return _GRANT_PATTERN.sub(b"SELECT", statements)
 
 
 def _list_types(conn: Connection[Any], schema: str) -> set[str]:

@@ -33,14 +33,6 @@ _SQL = load_named_statements("publishing/publish.sql")
 _CONNS_WITH_PREPARED_PUBLISH: Final[WeakSet[Connection[Any]]] = WeakSet()
 
 
-def save_publish_settings(
-    conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int
-) -> None:
-    """Store the settings, as the owner role. The caller commits."""
-    params = {"require_sealed": require_sealed, "max_payload_bytes": max_payload_bytes}
-    conn.execute(_SQL.save_publish_settings, params)
-
-
 def require_publish_settings(conn: Connection[Any]) -> None:
     """Raise SchemaError if the row of settings is missing."""
     if not conn.execute(_SQL.require_publish_settings).rowcount:

@@ -3,11 +3,6 @@
 -- Those statements return no uuid, json or bigint columns,
 -- because applications often register their own decoders for these types.
 
--- name: save_publish_settings
-UPDATE webhook_publish_settings
-   SET require_sealed = %(require_sealed)s, max_payload_bytes = %(max_payload_bytes)s
- WHERE (require_sealed, max_payload_bytes) IS DISTINCT FROM (%(require_sealed)s, %(max_payload_bytes)s::integer);
-
 -- name: require_publish_settings
 SELECT FROM webhook_publish_settings;
 

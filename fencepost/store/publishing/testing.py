@@ -8,10 +8,10 @@ from psycopg import sql
 
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.connections import connect, connect_without_role, find_schema
+from fencepost.store.installation.migration import migrate
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.rows import fetch_value
-from fencepost.store.schema import migrate
 
 _SQL: Final = load_named_statements("publishing/testing.sql")
 _RESET_BLOCKED_MESSAGE: Final = (

@@ -19,7 +19,7 @@ from fencepost.models import (
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.rows import fetch_all, fetch_column, fetch_value
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 
 _SQL = load_named_statements("sending/workers.sql")
 

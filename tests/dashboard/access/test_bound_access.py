@@ -16,7 +16,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.store.access import identities
 from fencepost.store.connections import confine_to_tenant, connect
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending import discards, replays
 from fencepost.store.statistics import dead_groups
 from support import WITHOUT_ROLES, factories

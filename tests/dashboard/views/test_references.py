@@ -17,7 +17,7 @@ from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.configuration import rewrapping
 from fencepost.store.history import deliveries, events
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending import bulk, discards, fanout
 from support.commands import Commands
 from support.factories import make_subscription, pass_time

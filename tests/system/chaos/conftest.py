@@ -15,7 +15,7 @@ from psycopg_pool import ConnectionPool
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.producer import Producer
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.invariants import Payments, Shop
 from support.postgres import Standby, following
 from support.programs import Program

@@ -11,7 +11,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.factories import publish, subscribe
 from support.invariants import check
 from support.programs import Program

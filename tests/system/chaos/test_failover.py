@@ -15,7 +15,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.operations.checks.database import check_primary_and_standbys
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.factories import subscribe
 from support.invariants import check
 from support.postgres import NAME, Producer, Standby, halt

@@ -15,7 +15,8 @@ import pytest
 import requests
 
 from fencepost.errors import SchemaError
-from fencepost.store.schema import current_revision, head_revision, migrate
+from fencepost.store.installation.migration import migrate
+from fencepost.store.schema_version import current_revision, head_revision
 from support.commands import Commands
 from support.dashboard import form_token, start, stop
 from support.host_app import as_login, run

@@ -12,10 +12,10 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import packaged_bin_dir
 from fencepost.producer import Producer
 from fencepost.publish import publish
-from fencepost.store import schema
 from fencepost.store.health import mail
 from fencepost.store.installation import environment
 from fencepost.store.installation.choices import read_choices
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.dumps import Dump
 from support.fan_outs import fan_out_and_lease
@@ -157,7 +157,7 @@ def test_dump_on_another_server_sends_nothing_until_it_is_confirmed(
     run(db_url, QUEUE_MAIL)
     copy = start_server("other").url()
     restore(db_url, copy, "--no-owner", "--no-acl")
-    schema.migrate(copy)
+    migrate(copy)
 
     with guest.worker(copy, name):
         pay(copy)
@@ -244,11 +244,11 @@ def test_previous_release_needs_no_confirmation_after_a_restart_but_its_dump_doe
     migrate_as(of_release(PREVIOUS, environ(server.url())), tmp_path / "log")
     server.stop()
     server.start()
-    schema.migrate(server.url())
+    migrate(server.url())
     assert accepts(server.url(), "test")
 
     Dump(PREVIOUS).restore(empty_url)
-    schema.migrate(empty_url)
+    migrate(empty_url)
     assert not accepts(empty_url, "production")
 
 
@@ -267,7 +267,7 @@ def test_previous_releases_dump_is_recognised_on_an_identical_server(
     first.start()
 
     for server in (first, second):
-        schema.migrate(server.url())
+        migrate(server.url())
     assert accepts(first.url(), "production")
     assert not accepts(second.url(), "production")
 
@@ -285,7 +285,7 @@ def test_a_command_without_a_name_shows_the_stored_one_and_does_not_take_it(
 ):
     Dump(PREVIOUS).restore(empty_url)
     if command != "migrate":
-        schema.migrate(empty_url)
+        migrate(empty_url)
     before = tool("pg_dump", "--restrict-key=same", empty_url)
     refusal = subprocess.run(
         [sys.executable, "-P", "-m", "fencepost", *command.split()],

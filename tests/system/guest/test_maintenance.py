@@ -12,7 +12,8 @@ import pytest
 from fencepost.errors import SchemaError
 from fencepost.store.health import alerts
 from fencepost.store.installation import ddl
-from fencepost.store.schema import head_revision, migrate
+from fencepost.store.installation.migration import migrate
+from fencepost.store.schema_version import head_revision
 from fencepost.store.sending import fanout
 from fencepost.worker import loop
 from support.dumps import Dump, Tunnel

@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from fencepost.store import schema
+from fencepost.store.installation import migration
 from support.factories import pass_time
 from support.host_app import Application, run, tool
 from support.receiver import in_turn
@@ -67,7 +67,7 @@ def test_replication_survives_retention_and_the_subscriber_takes_over(
     assert shape(blue.url) == first_day
 
     with monkeypatch.context() as patch:
-        patch.setattr(schema, "head_revision", lambda: "9999")
+        patch.setattr(migration, "head_revision", lambda: "9999")
         assert "(upgrade)" in guest.command(blue.url, "migrate", status=1).stderr
 
     with Application(blue.url) as application:  # these wait through the switch

@@ -4,7 +4,7 @@ import pytest
 
 from fencepost.store.installation import grants
 from fencepost.store.installation.objects import list_installed_objects
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 
 pytestmark = pytest.mark.quick
 

@@ -12,7 +12,7 @@ import pytest
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Producer

@@ -22,7 +22,7 @@ import psycopg
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.health.alerts import AlertKind
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support.factories import subscribe
 from support.invariants import broken_on_the_wire
 from support.random_faults import (

@@ -27,7 +27,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from support import ROOT
 from support.example_receivers import ExampleReceiver
 from support.factories import subscribe

@@ -10,8 +10,8 @@ from psycopg.pq import TransactionStatus
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect
+from fencepost.store.installation.migration import migrate
 from fencepost.store.queries import to_raw_cursor_args
-from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity
 from fencepost.store.sending.shortlist import NewDeliveries

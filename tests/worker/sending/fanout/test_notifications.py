@@ -13,7 +13,7 @@ from psycopg import Connection, IsolationLevel
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.schema import migrate
+from fencepost.store.installation.migration import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.sending.fanout import (

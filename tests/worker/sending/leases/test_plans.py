@@ -19,7 +19,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.store.connections import force_index_scans
 from fencepost.store.installation import environment
 from fencepost.store.queries import load_named_statements
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 from fencepost.store.sending.leases import (
     _CLAIM_SQL,
     _CLAIM_WITH_TENANTS_SQL,
