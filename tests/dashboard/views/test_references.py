@@ -6,7 +6,6 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from alembic import command
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
@@ -17,7 +16,7 @@ from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.configuration import rewrapping
 from fencepost.store.history import deliveries, events
-from fencepost.store.installation.migration import migrate
+from fencepost.store.schema import build_index
 from fencepost.store.sending import bulk, discards, fanout
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
@@ -189,17 +188,15 @@ def test_recount_of_an_expired_draft_keeps_its_reference_filter(operator, record
     assert records.value(of_dead) == [2, 2]
 
 
-def test_migration_rebuilds_an_invalid_index(records, db_url, monkeypatch):
+def test_migration_rebuilds_an_invalid_index(records, superuser_url):
     conn, name = records.conn, "webhook_subscriptions_by_prefix"
     for _ in range(2):
         make_subscription(conn)
     conn.execute(f"DROP INDEX {name}")
     with pytest.raises(psycopg.errors.UniqueViolation):
         conn.execute(f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON webhook_subscriptions (name)")
-    conn.execute("UPDATE fencepost_schema_version SET version_num = '0034'")
-    upgrade = command.upgrade
-    monkeypatch.setattr(command, "upgrade", lambda config, _: upgrade(config, "0035"))
-    migrate(db_url)
+    with psycopg.connect(superuser_url) as migrating:
+        build_index(migrating, name, "webhook_subscriptions", "(name)")
     assert records.value(f"SELECT indisvalid FROM pg_index WHERE indexrelid = '{name}'::regclass")
 
 
