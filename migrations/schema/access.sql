@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The dashboard's users.
 CREATE TABLE webhook_users (
@@ -21,7 +22,6 @@ ALTER TABLE ONLY webhook_users
     ADD CONSTRAINT webhook_users_name_key_key UNIQUE (name_key);
 ALTER TABLE ONLY webhook_users
     ADD CONSTRAINT webhook_users_pkey PRIMARY KEY (id);
-GRANT SELECT,INSERT,UPDATE ON TABLE webhook_users TO fencepost_dashboard;
 
 
 -- Their sessions, by the hash of the cookie.
@@ -41,7 +41,6 @@ CREATE TRIGGER webhook_durable BEFORE INSERT OR DELETE ON webhook_sessions FOR E
 ALTER TABLE webhook_sessions ENABLE ALWAYS TRIGGER webhook_durable;
 ALTER TABLE ONLY webhook_sessions
     ADD CONSTRAINT webhook_sessions_user_id_fkey FOREIGN KEY (user_id) REFERENCES webhook_users(id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sessions TO fencepost_dashboard;
 
 
 -- Links that log a user in once.
@@ -54,7 +53,6 @@ ALTER TABLE ONLY webhook_login_links
     ADD CONSTRAINT webhook_login_links_pkey PRIMARY KEY (credential_hash);
 ALTER TABLE ONLY webhook_login_links
     ADD CONSTRAINT webhook_login_links_user_id_fkey FOREIGN KEY (user_id) REFERENCES webhook_users(id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_login_links TO fencepost_dashboard;
 
 
 -- Failed logins of a name or an address, for throttling.
@@ -65,10 +63,9 @@ CREATE TABLE webhook_login_failures (
 );
 ALTER TABLE ONLY webhook_login_failures
     ADD CONSTRAINT webhook_login_failures_pkey PRIMARY KEY (subject);
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_login_failures TO fencepost_dashboard;
 
 
--- API tokens that are bound to no tenant.
+-- API tokens. One with a tenant is bound to it.
 CREATE TABLE webhook_api_tokens (
     id uuid NOT NULL,
     name text NOT NULL,
@@ -82,20 +79,19 @@ CREATE TABLE webhook_api_tokens (
     tenant text COLLATE pg_catalog."C",
     created_by text,
     parent_id uuid,
+    CONSTRAINT customer_has_tenant CHECK (((role <> 'customer'::text) OR (tenant IS NOT NULL))),
     CONSTRAINT scopes_name_something CHECK ((cardinality(scopes) > 0)),
-    CONSTRAINT token_is_unbound CHECK ((tenant IS NULL)),
-    CONSTRAINT webhook_api_tokens_role_check CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text])))
+    CONSTRAINT webhook_api_tokens_role_check CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text, 'customer'::text])))
 );
 ALTER TABLE ONLY webhook_api_tokens
     ADD CONSTRAINT webhook_api_tokens_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY webhook_api_tokens
     ADD CONSTRAINT webhook_api_tokens_secret_hash_key UNIQUE (credential_hash);
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_api_tokens TO fencepost_dashboard;
-GRANT SELECT (id, name, created_at, expires_at, revoked_at, last_used_at)
-    ON TABLE webhook_api_tokens TO fencepost_worker;
+CREATE INDEX webhook_api_tokens_of_tenant ON webhook_api_tokens USING btree (tenant, id);
+CREATE TRIGGER webhook_api_tokens_admit BEFORE INSERT ON webhook_api_tokens FOR EACH ROW WHEN ((new.tenant IS NOT NULL)) EXECUTE FUNCTION webhook_admit_tenant();
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_api_tokens AS
+CREATE VIEW @views@.webhook_api_tokens AS
  SELECT id,
     name,
     credential_hash,
@@ -109,61 +105,9 @@ CREATE VIEW public_fencepost_tenant.webhook_api_tokens AS
     created_by,
     parent_id
    FROM webhook_api_tokens
-  WHERE (tenant = fencepost_tenant())
-  WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_api_tokens ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_api_tokens TO fencepost_tenant;
-GRANT UPDATE (revoked_at)
-    ON TABLE public_fencepost_tenant.webhook_api_tokens TO fencepost_tenant;
-
-
--- API tokens that are bound to one tenant.
-CREATE TABLE webhook_tenant_tokens (
-    id uuid CONSTRAINT webhook_api_tokens_id_not_null NOT NULL,
-    name text CONSTRAINT webhook_api_tokens_name_not_null NOT NULL,
-    credential_hash bytea CONSTRAINT webhook_api_tokens_secret_hash_not_null NOT NULL,
-    role text CONSTRAINT webhook_api_tokens_role_not_null NOT NULL,
-    created_at timestamp with time zone DEFAULT fencepost_now() CONSTRAINT webhook_api_tokens_created_at_not_null NOT NULL,
-    expires_at timestamp with time zone,
-    revoked_at timestamp with time zone,
-    last_used_at timestamp with time zone,
-    scopes text[],
-    tenant text NOT NULL COLLATE pg_catalog."C",
-    created_by text,
-    parent_id uuid,
-    CONSTRAINT scopes_name_something CHECK ((cardinality(scopes) > 0))
-);
-ALTER TABLE webhook_tenant_tokens
-    ADD CONSTRAINT webhook_api_tokens_role_check CHECK ((role = ANY (ARRAY['viewer'::text, 'operator'::text, 'admin'::text, 'customer'::text]))) NOT VALID;
-ALTER TABLE ONLY webhook_tenant_tokens
-    ADD CONSTRAINT webhook_tenant_tokens_pkey PRIMARY KEY (id);
-ALTER TABLE ONLY webhook_tenant_tokens
-    ADD CONSTRAINT webhook_tenant_tokens_secret_hash_key UNIQUE (credential_hash);
-CREATE INDEX webhook_tenant_tokens_of ON webhook_tenant_tokens USING btree (tenant, id);
-CREATE TRIGGER webhook_tenant_tokens_admit BEFORE INSERT ON webhook_tenant_tokens FOR EACH ROW EXECUTE FUNCTION webhook_admit_tenant();
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_tenant_tokens TO fencepost_dashboard;
-
--- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_tenant_tokens AS
- SELECT id,
-    name,
-    credential_hash,
-    role,
-    created_at,
-    expires_at,
-    revoked_at,
-    last_used_at,
-    scopes,
-    tenant,
-    created_by,
-    parent_id
-   FROM webhook_tenant_tokens
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_tenant_tokens ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_tenant_tokens TO fencepost_tenant;
-GRANT UPDATE (revoked_at)
-    ON TABLE public_fencepost_tenant.webhook_tenant_tokens TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_api_tokens ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
 -- Portal links. Using one replaces its hash and makes it a session.
@@ -191,7 +135,6 @@ CREATE INDEX webhook_tenant_sessions_of ON webhook_tenant_sessions USING btree (
 CREATE TRIGGER webhook_durable BEFORE DELETE OR UPDATE ON webhook_tenant_sessions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_tenant_sessions ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE TRIGGER webhook_tenant_sessions_admit BEFORE INSERT ON webhook_tenant_sessions FOR EACH ROW EXECUTE FUNCTION webhook_admit_tenant();
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_tenant_sessions TO fencepost_dashboard;
 
 
 -- Encrypted answers to requests with an Idempotency-Key. The row commits with the request's work, and gets its answer afterwards.
@@ -204,13 +147,9 @@ CREATE TABLE webhook_answers (
 ALTER TABLE ONLY webhook_answers
     ADD CONSTRAINT answer_once PRIMARY KEY (tenant, key_hash);
 CREATE INDEX webhook_answers_age ON webhook_answers USING btree (created_at);
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_answers TO fencepost_dashboard;
-GRANT DELETE ON TABLE webhook_answers TO fencepost_worker;
-GRANT SELECT (created_at)
-    ON TABLE webhook_answers TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_answers AS
+CREATE VIEW @views@.webhook_answers AS
  SELECT tenant,
     key_hash,
     answer,
@@ -218,19 +157,17 @@ CREATE VIEW public_fencepost_tenant.webhook_answers AS
    FROM webhook_answers
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE public_fencepost_tenant.webhook_answers TO fencepost_tenant;
 
 
 -- Deletes a tenant's answers, so that a new tenant with its id cannot get them.
 CREATE FUNCTION webhook_forget_answers() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     DELETE FROM webhook_answers WHERE tenant = NEW.id;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_forget_answers() FROM PUBLIC;
 
 
 -- The audit log. An entry commits with its change; refusals are logged too.
@@ -260,11 +197,9 @@ CREATE CONSTRAINT TRIGGER webhook_operator_actions_doorbell AFTER INSERT ON webh
 CREATE TRIGGER webhook_operator_actions_late BEFORE INSERT ON webhook_operator_actions FOR EACH ROW WHEN (((new.tenant IS NOT NULL) OR (new.action ^@ 'tenant.'::text))) EXECUTE FUNCTION webhook_erase_late_entry();
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_operator_actions FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_operator_actions_id_seq');
 ALTER TABLE webhook_operator_actions ENABLE REPLICA TRIGGER webhook_sequence;
-GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_worker;
-GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_operator_actions AS
+CREATE VIEW @views@.webhook_operator_actions AS
  SELECT id,
     actor,
     action,
@@ -279,8 +214,7 @@ CREATE VIEW public_fencepost_tenant.webhook_operator_actions AS
    FROM webhook_operator_actions
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_operator_actions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_operator_actions TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_operator_actions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
 -- Numbers the entries.
@@ -306,13 +240,12 @@ BEGIN
     END IF;
     RETURN border;
 END $$;
-REVOKE ALL ON FUNCTION webhook_audit_border(keep interval) FROM PUBLIC;
 
 
 -- Deletes a batch of old entries, except those that explain something that is kept. Returns its position, or NULL at the end.
 CREATE FUNCTION webhook_prune_actions(keep interval, after_id bigint, most integer) RETURNS bigint
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     AS $_$
 DECLARE
@@ -339,14 +272,12 @@ BEGIN
            FOR UPDATE OF o SKIP LOCKED));
     RETURN old[cardinality(old)];
 END $_$;
-REVOKE ALL ON FUNCTION webhook_prune_actions(keep interval, after_id bigint, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_prune_actions(keep interval, after_id bigint, most integer) TO fencepost_worker;
 
 
 -- The same for finished replays and expired drafts.
 CREATE FUNCTION webhook_prune_replays(keep interval, after_id uuid, most integer) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     AS $$
 DECLARE
@@ -378,14 +309,12 @@ BEGIN
     DELETE FROM webhook_replays r WHERE r.id = ANY (expired);
     RETURN old[most];
 END $$;
-REVOKE ALL ON FUNCTION webhook_prune_replays(keep interval, after_id uuid, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_prune_replays(keep interval, after_id uuid, most integer) TO fencepost_worker;
 
 
 -- The same for discards.
 CREATE FUNCTION webhook_prune_discards(keep interval, after_id uuid, most integer) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     AS $$
 DECLARE
@@ -409,29 +338,27 @@ BEGIN
            FOR UPDATE SKIP LOCKED));
     RETURN old[most];
 END $$;
-REVOKE ALL ON FUNCTION webhook_prune_discards(keep interval, after_id uuid, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_prune_discards(keep interval, after_id uuid, most integer) TO fencepost_worker;
 
 
 -- The same for tenants' tokens that have expired or were revoked.
 CREATE FUNCTION webhook_prune_tokens(keep interval, after_id uuid, most integer) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     AS $$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
     old uuid[];
 BEGIN
-    old := ARRAY(SELECT k.id FROM webhook_tenant_tokens k
+    old := ARRAY(SELECT k.id FROM webhook_api_tokens k
                   WHERE k.id > coalesce(after_id, '00000000-0000-0000-0000-000000000000')
                     AND k.id < fencepost_uuid7_floor(border)
                   ORDER BY k.id LIMIT most);
     -- A token stays while one that it made does: after a leak, its descendants are found through it.
-    DELETE FROM webhook_tenant_tokens WHERE id = ANY (ARRAY(
-        SELECT k.id FROM webhook_tenant_tokens k
-         WHERE k.id = ANY (old) AND least(k.expires_at, k.revoked_at) < border
-           AND (SELECT true FROM webhook_tenant_tokens c
+    DELETE FROM webhook_api_tokens WHERE id = ANY (ARRAY(
+        SELECT k.id FROM webhook_api_tokens k
+         WHERE k.id = ANY (old) AND k.tenant IS NOT NULL AND least(k.expires_at, k.revoked_at) < border
+           AND (SELECT true FROM webhook_api_tokens c
                  WHERE c.tenant = k.tenant AND c.parent_id = k.id
                    AND c.id BETWEEN fencepost_uuid7_floor(k.created_at - interval '1 minute')
                                 AND fencepost_uuid7_floor(least(k.expires_at, k.revoked_at) + interval '1 minute')
@@ -439,5 +366,3 @@ BEGIN
            FOR UPDATE SKIP LOCKED));
     RETURN old[most];
 END $$;
-REVOKE ALL ON FUNCTION webhook_prune_tokens(keep interval, after_id uuid, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_prune_tokens(keep interval, after_id uuid, most integer) TO fencepost_worker;

@@ -1,9 +1,10 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- Raises a subscription's version at a transaction's first change. A statement may raise it too, for what other tables hold.
 CREATE FUNCTION webhook_keep_version() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     -- With its time, because transaction ids repeat after a restore.
@@ -19,7 +20,6 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_version() FROM PUBLIC;
 
 
 -- What counts as a change of a subscription: every column that is not bookkeeping.
@@ -33,10 +33,9 @@ BEGIN
     s.oauth2_sealed := substr(s.oauth2_sealed, length(s.oauth2_sealed) - 15);
     s.certificate_sealed := substr(s.certificate_sealed, length(s.certificate_sealed) - 15);
     RETURN to_jsonb(s) - '{changed_in, config_version, created_at, updated_at, paused_at, resumed_at, tenant_since, types_since,
-                           event_type_patterns, tenant_patterns, former_types, former_signatures, off_periods, import_ids,
+                           event_type_patterns, former_types, former_signatures, off_periods, import_ids,
                            keeps_bodies}'::text[];
 END $$;
-REVOKE ALL ON FUNCTION fencepost_settings_of(s webhook_subscriptions) FROM PUBLIC;
 
 
 -- Remembers who acts in this transaction, as the audit log names them.
@@ -47,13 +46,12 @@ BEGIN
     PERFORM pg_catalog.set_config('fencepost.actor', NEW.actor, true);
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_note_actor() FROM PUBLIC;
 
 
 -- Publishes that an endpoint was added, changed or removed.
 CREATE FUNCTION webhook_tell_of_endpoint() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
     AS $$
@@ -79,13 +77,12 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_tell_of_endpoint() FROM PUBLIC;
 
 
 -- Publishes that a delivery became a dead letter.
 CREATE FUNCTION webhook_tell_of_dead_letter() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
     AS $$
@@ -115,7 +112,6 @@ BEGIN
             'reason', NEW.dead_reason, 'status', NEW.last_status)));
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_tell_of_dead_letter() FROM PUBLIC;
 
 
 -- Whether anybody subscribes to a type of event for the application. If not, none is written.
@@ -128,7 +124,6 @@ BEGIN
                            AND fencepost_takes_type(fencepost_patterns(s.event_types), event_type))
               FROM webhook_subscriptions s WHERE fencepost_names_app_events(s.event_types)) IS TRUE;
 END $$;
-REVOKE ALL ON FUNCTION webhook_has_app_subscriber(event_type text) FROM PUBLIC;
 
 
 -- Whether any of a subscription's event types begins with fencepost.app.
@@ -143,8 +138,7 @@ CREATE FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_s
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
-    new_id CONSTANT uuid := fencepost_uuid7(moment);
-    state CONSTANT text := CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END;
+    state CONSTANT text := CASE WHEN s.removed_at IS NOT NULL THEN 'removed' ELSE s.state END;
     body bytea;
 BEGIN
     body := convert_to((more || jsonb_build_object(
@@ -155,8 +149,6 @@ BEGIN
         'endpoint', jsonb_build_object(
             'id', s.id, 'version', s.version, 'name', s.name, 'url', s.endpoint_masked, 'state', state,
             'event_types', s.event_types, 'managed', s.managed, 'metadata', s.metadata)))::text, 'UTF8');
-    INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at)
-    VALUES (new_id, event_type, 'application/json', octet_length(body), 'fencepost', 'fan-out', moment);
-    INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, body, moment);
+    PERFORM fencepost_insert_events(
+        'fencepost', moment, fencepost_uuid7(moment), event_type, 'application/json', octet_length(body), payload => body);
 END $$;
-REVOKE ALL ON FUNCTION webhook_write_app_event(event_type text, actor text, s webhook_subscriptions, more jsonb) FROM PUBLIC;

@@ -1,12 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
-
--- In these files, public stands for the installation's schema. The role fencepost_owner owns Fencepost's objects in it.
-GRANT ALL ON SCHEMA public TO fencepost_owner;
-GRANT USAGE ON SCHEMA public TO fencepost_worker;
-GRANT USAGE ON SCHEMA public TO fencepost_dashboard;
-GRANT USAGE ON SCHEMA public TO fencepost_producer;
-GRANT USAGE ON SCHEMA public TO fencepost_tenant;
-
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The schema's revision. Workers and dashboards that need a revision below serves_from do not work on it.
 CREATE TABLE fencepost_schema_version (
@@ -15,15 +8,12 @@ CREATE TABLE fencepost_schema_version (
 );
 ALTER TABLE ONLY fencepost_schema_version
     ADD CONSTRAINT fencepost_schema_version_pkc PRIMARY KEY (version_num);
-GRANT SELECT ON TABLE fencepost_schema_version TO fencepost_worker;
-GRANT SELECT ON TABLE fencepost_schema_version TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.fencepost_schema_version AS
+CREATE VIEW @views@.fencepost_schema_version AS
  SELECT version_num,
     serves_from
    FROM fencepost_schema_version;
-GRANT SELECT ON TABLE public_fencepost_tenant.fencepost_schema_version TO fencepost_tenant;
 
 
 -- Raises an error for a revision below serves_from. A dashboard calls it whenever it looks up a token or a session.
@@ -57,11 +47,7 @@ COMMENT ON FUNCTION fencepost_now() IS 'The only clock. STABLE so that it may be
 -- Returns a UUIDv7, which PostgreSQL lacks before version 18.
 CREATE FUNCTION fencepost_uuid7(at timestamp with time zone) RETURNS uuid
     LANGUAGE sql PARALLEL SAFE
-    AS $$
-    -- The milliseconds, the version, and what follows the version in a random UUID.
-    SELECT (lpad(to_hex((date_part('epoch', at) * 1e6)::bigint / 1000), 12, '0') || '7'
-            || right(gen_random_uuid()::text, 21))::uuid
-    $$;
+    RETURN (((lpad(to_hex((((date_part('epoch'::text, at) * '1000000'::double precision))::bigint / '1000'::bigint)), 12, '0'::text) || '7'::text) || "right"((gen_random_uuid())::text, 21)))::uuid;
 
 
 -- Returns the smallest UUIDv7 of a moment, to select ids by time.
@@ -90,7 +76,6 @@ BEGIN
     PERFORM pg_catalog.set_config('synchronous_commit', 'on', true);
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_commit_durably() FROM PUBLIC;
 
 
 -- Whether logical replication is applying this change.
@@ -102,7 +87,7 @@ CREATE FUNCTION fencepost_is_replicating() RETURNS boolean
 -- Keeps a sequence ahead of the rows that a subscriber receives, since logical replication leaves sequences out.
 CREATE FUNCTION webhook_follow_sequence() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     counter CONSTANT regclass := TG_ARGV[0];
@@ -121,4 +106,3 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_follow_sequence() FROM PUBLIC;

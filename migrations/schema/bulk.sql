@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- Bulk replays and backfills. The filter and the snapshot fix which deliveries a draft covers.
 CREATE TABLE webhook_replays (
@@ -44,13 +45,9 @@ CREATE INDEX webhook_replays_of_tenant ON webhook_replays USING btree (tenant, i
 CREATE INDEX webhook_replays_running ON webhook_replays USING btree (id) WHERE (state = 'RUNNING'::text);
 CREATE TRIGGER webhook_replays_follow AFTER UPDATE OF state ON webhook_replays FOR EACH ROW WHEN ((((new.state <> old.state) OR (new.paused_reason IS DISTINCT FROM old.paused_reason)) AND (new.state <> 'DONE'::text))) EXECUTE FUNCTION webhook_follow_replay();
 CREATE TRIGGER webhook_replays_tenant BEFORE INSERT ON webhook_replays FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
-GRANT SELECT ON TABLE webhook_replays TO fencepost_worker;
-GRANT SELECT,INSERT,UPDATE ON TABLE webhook_replays TO fencepost_dashboard;
-GRANT UPDATE (state, requeued, skipped, last_id, failure, next_batch_at, finished_at, delivered, failed, passed_on, first_failures, paused_reason, sending, paused_parts, waits_for, seconds_left)
-    ON TABLE webhook_replays TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_replays AS
+CREATE VIEW @views@.webhook_replays AS
  SELECT id,
     state,
     filter,
@@ -86,8 +83,7 @@ CREATE VIEW public_fencepost_tenant.webhook_replays AS
    FROM webhook_replays
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_replays ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_replays TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_replays ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
 -- A replay's counters, cursor and pace for each subscription. fencepost/deliveries/replay_pacing.py has the rules.
@@ -126,15 +122,9 @@ ALTER TABLE ONLY webhook_replay_parts
 CREATE INDEX webhook_replay_parts_next ON webhook_replay_parts USING btree (replay_id, next_batch_at) WHERE (next_batch_at IS NOT NULL);
 ALTER TABLE ONLY webhook_replay_parts
     ADD CONSTRAINT webhook_replay_parts_replay_id_fkey FOREIGN KEY (replay_id) REFERENCES webhook_replays(id);
-GRANT SELECT ON TABLE webhook_replay_parts TO fencepost_worker;
-GRANT SELECT,INSERT ON TABLE webhook_replay_parts TO fencepost_dashboard;
-GRANT UPDATE (next_batch_at, recent, paused_reason, waits_for, front_position, front_id, successes, measured_at)
-    ON TABLE webhook_replay_parts TO fencepost_dashboard;
-GRANT UPDATE (requeued, last_at, last_id, next_batch_at, skipped, sending, delivered, failed, passed_on, recent, paused_reason, waits_for, listed, is_listed, is_in_order, front_position, front_id, successes, pace, measured_seconds, measured_at, rate_used_until)
-    ON TABLE webhook_replay_parts TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_replay_parts AS
+CREATE VIEW @views@.webhook_replay_parts AS
  SELECT replay_id,
     subscription_id,
     eligible,
@@ -162,11 +152,8 @@ CREATE VIEW public_fencepost_tenant.webhook_replay_parts AS
     rate_used_until
    FROM webhook_replay_parts
   WHERE ((subscription_id IN ( SELECT webhook_subscriptions.id
-           FROM public_fencepost_tenant.webhook_subscriptions)) AND fencepost_owns_replay(replay_id))
+           FROM @views@.webhook_subscriptions)) AND fencepost_owns_replay(replay_id))
   WITH CASCADED CHECK OPTION;
-GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
-GRANT UPDATE (next_batch_at, recent, paused_reason, waits_for, front_position, front_id, successes, measured_at)
-    ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
 
 
 -- The deliveries that a replay has listed, until each has had its attempt. The former_ columns undo a handover.
@@ -193,15 +180,12 @@ CREATE TABLE webhook_replay_queue (
 WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='10000', autovacuum_vacuum_cost_delay='0');
 ALTER TABLE ONLY webhook_replay_queue
     ADD CONSTRAINT webhook_replay_queue_pkey PRIMARY KEY (replay_id, subscription_id, is_handed_over, place, delivery_id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_replay_queue TO fencepost_worker;
-GRANT UPDATE (is_handed_over, attempt_count, fencing_token, former_state, former_lane, former_due_at, former_first_attempt_at, former_dead_at, former_dead_reason, former_discarded_at, former_replay_id, former_updated_at)
-    ON TABLE webhook_replay_queue TO fencepost_worker;
 
 
 -- Puts back what the stopped parts of a replay have handed over, and no worker has attempted. After a person's pause or cancel, it also ends the replay's retries.
 CREATE FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[] DEFAULT '{}'::uuid[]) RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
     AS $$
@@ -289,14 +273,12 @@ BEGIN
     INSERT INTO webhook_replay_outcomes (replay_id, subscription_id, delivery_id, delivered, failed, passed_on, withdrawn)
     SELECT replay, m.subscription_id, m.id, 0, 0, -1, 1 FROM moved m WHERE m.queue_row IS NOT NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_withdraw_stopped(replay uuid, also_from uuid[]) TO fencepost_worker;
 
 
 -- Does that for all replays to some subscriptions, before their waiting deliveries are discarded.
 CREATE FUNCTION webhook_withdraw_from(subscriptions uuid[]) RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     allowed CONSTANT uuid[] := ARRAY(SELECT s FROM unnest(subscriptions) s
@@ -318,15 +300,12 @@ BEGIN
          WHERE p.replay_id = replay AND p.subscription_id = ANY (allowed) AND p.sending > 0;
     END LOOP;
 END $$;
-REVOKE ALL ON FUNCTION webhook_withdraw_from(subscriptions uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_withdraw_from(subscriptions uuid[]) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_withdraw_from(subscriptions uuid[]) TO fencepost_tenant;
 
 
 -- Withdraws when a replay's state changes, and makes it due for a worker's turn.
 CREATE FUNCTION webhook_follow_replay() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     -- This does not wait for a worker, which could send them as it starts.
@@ -334,7 +313,6 @@ BEGIN
     UPDATE webhook_replays SET next_batch_at = '-infinity', waits_for = NULL, seconds_left = NULL WHERE id = NEW.id;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_follow_replay() FROM PUBLIC;
 
 
 -- The replays that have touched each subscription. A tenant sees those of operators too, with the counts and state of its own parts.
@@ -364,11 +342,9 @@ CREATE VIEW webhook_started_replays AS
           ORDER BY d.subscription_id, d.id
          LIMIT 1) IS NOT TRUE))))
   WHERE (r.started_at IS NOT NULL);
-GRANT SELECT ON TABLE webhook_started_replays TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_started_replays TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_started_replays AS
+CREATE VIEW @views@.webhook_started_replays AS
  SELECT id,
     started_at,
     subscription_id,
@@ -383,9 +359,8 @@ CREATE VIEW public_fencepost_tenant.webhook_started_replays AS
     passed_on
    FROM webhook_started_replays r
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
+           FROM @views@.webhook_subscriptions s
           WHERE (s.id = r.subscription_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_started_replays TO fencepost_tenant;
 
 
 -- What became of replayed deliveries, until a worker adds it to their replay. Inserting here waits for no lock.
@@ -405,7 +380,6 @@ ALTER TABLE ONLY webhook_replay_outcomes
     ADD CONSTRAINT webhook_replay_outcomes_pkey PRIMARY KEY (id);
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_replay_outcomes FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_replay_outcomes_id_seq');
 ALTER TABLE webhook_replay_outcomes ENABLE REPLICA TRIGGER webhook_sequence;
-GRANT SELECT,DELETE ON TABLE webhook_replay_outcomes TO fencepost_worker;
 
 
 -- Orders them.
@@ -422,7 +396,7 @@ ALTER TABLE webhook_replay_outcomes ALTER COLUMN id ADD GENERATED ALWAYS AS IDEN
 -- Writes such a row when a replayed delivery moves.
 CREATE FUNCTION webhook_note_replayed() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     is_ours CONSTANT int := (NEW.replay_id IS NOT DISTINCT FROM OLD.replay_id)::int;
@@ -444,16 +418,12 @@ BEGIN
      WHERE (n.delivered, n.failed, n.passed_on) <> (0, 0, 0) OR n.is_failure IS NOT NULL;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_note_replayed() FROM PUBLIC;
 
 
 -- Whether the time in an event's id, which its producer chose, is about an hour or more from its publishing time.
 CREATE FUNCTION fencepost_is_misdated(id uuid, created_at timestamp with time zone) RETURNS boolean
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
-    AS $$
-    SELECT sign(abs(('x' || encode(uuid_send(id), 'hex'))::bit(48)::bigint
-                    - date_part('epoch', created_at - 'epoch'::timestamptz) * 1000) - 3599000) = 1
-    $$;
+    RETURN (sign((abs(((((('x'::text || encode(uuid_send(id), 'hex'::text)))::bit(48))::bigint)::double precision - (date_part('epoch'::text, (created_at - '1970-01-01 00:00:00+00'::timestamp with time zone)) * '1000'::double precision))) - '3599000'::double precision)) = '1'::double precision);
 
 
 -- The events of a period whose ids are more than an hour outside it. NULL leaves an end of the period open.
@@ -468,16 +438,12 @@ CREATE FUNCTION webhook_misdated_events(since timestamp with time zone, until ti
      WHERE e.id < (SELECT fencepost_uuid7_floor(greatest(since - interval '1 hour', 'epoch')))
         OR e.id >= (SELECT fencepost_uuid7_floor(until + interval '1 hour'))
     $$;
-REVOKE ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_tenant;
-GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_worker;
 
 
 -- Whether a transaction from before a subscription's last change has written events, and is still open.
 CREATE FUNCTION webhook_has_older_publisher(subscription uuid) RETURNS boolean
     LANGUAGE sql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
     WITH locks AS MATERIALIZED (SELECT * FROM pg_locks l WHERE l.granted AND l.pid IS DISTINCT FROM pg_backend_pid())
     SELECT EXISTS (
@@ -487,10 +453,6 @@ CREATE FUNCTION webhook_has_older_publisher(subscription uuid) RETURNS boolean
          WHERE w.relation = 'webhook_events'::regclass AND w.mode = 'RowExclusiveLock'
            AND w.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()))
     $$;
-REVOKE ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) TO fencepost_tenant;
-GRANT ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) TO fencepost_worker;
 
 
 -- The events that may have passed an endpoint by. A tenant counts those of types that were closed to it since, too.
@@ -517,11 +479,9 @@ CREATE VIEW webhook_published_events AS
             ELSE NULL::boolean
         END IS TRUE) AS is_discarded
    FROM webhook_events e;
-GRANT SELECT ON TABLE webhook_published_events TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_published_events TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_published_events AS
+CREATE VIEW @views@.webhook_published_events AS
  SELECT id,
     event_type,
     tenant,
@@ -533,9 +493,8 @@ CREATE VIEW public_fencepost_tenant.webhook_published_events AS
     is_discarded
    FROM webhook_published_events e
   WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
+           FROM @views@.webhook_subscriptions s
           WHERE (s.id = e.only_subscription_id))) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_events TO fencepost_tenant;
 
 
 -- The events that a backfill may send: no alerts, notices or tests.
@@ -546,8 +505,6 @@ CREATE VIEW webhook_backfill_events AS
     created_at
    FROM webhook_events e
   WHERE ((only_subscription_id IS NULL) AND (erased_at IS NULL) AND ((event_type !~~ 'fencepost.%'::text) OR (event_type ~~ 'fencepost.app.%'::text)) AND (NOT (EXISTS ( SELECT
-           FROM webhook_outbox o
-          WHERE (o.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
            FROM webhook_tenant_outbox o
           WHERE (o.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
            FROM webhook_erasures q
@@ -562,18 +519,15 @@ CREATE VIEW webhook_backfill_events AS
              LIMIT 1)
             ELSE NULL::boolean
         END IS NOT TRUE));
-GRANT SELECT ON TABLE webhook_backfill_events TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_backfill_events TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_backfill_events AS
+CREATE VIEW @views@.webhook_backfill_events AS
  SELECT id,
     event_type,
     tenant,
     created_at
    FROM webhook_backfill_events
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_backfill_events TO fencepost_tenant;
 
 
 -- Bulk discards of dead letters, stored in the same way.
@@ -605,13 +559,9 @@ CREATE INDEX webhook_discards_of_tenant ON webhook_discards USING btree (tenant,
 CREATE INDEX webhook_discards_running ON webhook_discards USING btree (id) WHERE (state = 'RUNNING'::text);
 CREATE TRIGGER webhook_discards_rule AFTER UPDATE OF state ON webhook_discards FOR EACH ROW WHEN (((new.state <> old.state) AND (new.tenant IS NULL) AND (new.filter ? 'unsent'::text))) EXECUTE FUNCTION webhook_follow_discard();
 CREATE TRIGGER webhook_discards_tenant BEFORE INSERT ON webhook_discards FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
-GRANT SELECT ON TABLE webhook_discards TO fencepost_worker;
-GRANT SELECT,INSERT,UPDATE ON TABLE webhook_discards TO fencepost_dashboard;
-GRANT UPDATE (state, discarded, skipped, last_id, failure, finished_at)
-    ON TABLE webhook_discards TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_discards AS
+CREATE VIEW @views@.webhook_discards AS
  SELECT id,
     state,
     filter,
@@ -633,8 +583,7 @@ CREATE VIEW public_fencepost_tenant.webhook_discards AS
    FROM webhook_discards
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_discards ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_discards TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_discards ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
 -- What each discard of unsent events covers. It outlasts the discard, since a source may relay such events at any later time.
@@ -653,12 +602,6 @@ CREATE TABLE webhook_discard_rules (
 ALTER TABLE ONLY webhook_discard_rules
     ADD CONSTRAINT webhook_discard_rules_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_discard_rules_state ON webhook_discard_rules USING btree (state);
-GRANT SELECT,INSERT ON TABLE webhook_discard_rules TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_discard_rules TO fencepost_worker;
-GRANT UPDATE (discarded_later)
-    ON TABLE webhook_discard_rules TO fencepost_dashboard;
-GRANT UPDATE (discarded_later)
-    ON TABLE webhook_discard_rules TO fencepost_worker;
 
 
 -- The events that a started discard of unsent events covers.
@@ -671,8 +614,6 @@ CREATE VIEW webhook_discarded_events AS
    FROM (webhook_events e
      JOIN webhook_discard_rules r ON (((e.created_at < r.until) AND (e.created_at >= r.since) AND fencepost_is_held(e.event_type, r.patterns))))
   WHERE ((r.state = ANY (ARRAY['RUNNING'::text, 'DONE'::text, 'FAILED'::text])) AND ((r.state = 'RUNNING'::text) OR (r.until <= fencepost_now())));
-GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_worker;
 
 
 -- The events that an operator has kept from their tenant, by discarding its deliveries before any endpoint answered.
@@ -702,17 +643,14 @@ CREATE VIEW webhook_retracted_events AS
                   WHERE (d_1.event_id = e.id)
                  OFFSET 0) d
           WHERE (d.tenant = e.tenant));
-GRANT SELECT ON TABLE webhook_retracted_events TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_retracted_events TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_retracted_events AS
+CREATE VIEW @views@.webhook_retracted_events AS
  SELECT event_id
    FROM webhook_retracted_events r
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_published_events e
+           FROM @views@.webhook_published_events e
           WHERE (e.id = r.event_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_retracted_events TO fencepost_tenant;
 
 
 -- The events whose payload, references and idempotency key their tenant may not read: those, and the undelivered ones that are unproven, or that a hold or a discard of unsent events covers.
@@ -760,27 +698,25 @@ CREATE VIEW webhook_unproven_events AS
             ELSE ((f.created_at IS NOT NULL) OR ( SELECT true
                FROM webhook_unchecked_events u
               WHERE (u.event_id = e.id)) OR ( SELECT true
-               FROM webhook_outboxes o
+               FROM webhook_tenant_outbox o
               WHERE (o.event_id = e.id)
              LIMIT 1))
         END;
-GRANT SELECT ON TABLE webhook_unproven_events TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_unproven_events AS
+CREATE VIEW @views@.webhook_unproven_events AS
  SELECT event_id,
     is_mismatch
    FROM webhook_unproven_events r
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_published_events e
+           FROM @views@.webhook_published_events e
           WHERE (e.id = r.event_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_unproven_events TO fencepost_tenant;
 
 
 -- Gives a rule the state of its discard.
 CREATE FUNCTION webhook_follow_discard() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     -- A fan-out or a backfill's batch either commits before the discard's first batch, or sees its rule.
@@ -792,7 +728,6 @@ BEGIN
      WHERE id = NEW.id;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_follow_discard() FROM PUBLIC;
 
 
 -- Discards the deliveries that the fan-out has just made of these events.
@@ -827,8 +762,6 @@ UPDATE webhook_discard_rules r SET discarded_later = r.discarded_later + m.count
   FROM (SELECT discard_id, count(*) FROM moved GROUP BY 1) m
  WHERE r.id = m.discard_id
 $$;
-REVOKE ALL ON FUNCTION webhook_apply_discard_rules(event_ids uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_apply_discard_rules(event_ids uuid[]) TO fencepost_worker;
 
 
 -- Adds the tenant that drafts a bulk action to its filter, so that an operator who repeats it covers the same.
@@ -841,4 +774,3 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_name_tenant() FROM PUBLIC;

@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The endpoints that are down, and get probes instead of every attempt.
 CREATE VIEW webhook_down_endpoints AS
@@ -16,20 +17,17 @@ CREATE VIEW webhook_down_endpoints AS
                   WHERE (n.id = s.tenant)) IS NULL))
            FROM webhook_subscriptions s
           WHERE (s.id = i.subscription_id)));
-GRANT SELECT ON TABLE webhook_down_endpoints TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_down_endpoints TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_down_endpoints AS
+CREATE VIEW @views@.webhook_down_endpoints AS
  SELECT subscription_id,
     incident_id,
     down_since,
     probed_at
    FROM webhook_down_endpoints e
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_incidents i
+           FROM @views@.webhook_incidents i
           WHERE (i.id = e.incident_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_down_endpoints TO fencepost_tenant;
 
 
 -- Each time that somebody put event types on hold; '*' stands for all.
@@ -45,36 +43,24 @@ CREATE TABLE webhook_sending_holds (
 ALTER TABLE ONLY webhook_sending_holds
     ADD CONSTRAINT webhook_sending_holds_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_sending_holds_standing ON webhook_sending_holds USING btree (id) WHERE (released_at IS NULL);
-GRANT SELECT,INSERT ON TABLE webhook_sending_holds TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_sending_holds TO fencepost_worker;
-GRANT UPDATE (released_by, released_at)
-    ON TABLE webhook_sending_holds TO fencepost_dashboard;
 
 
 -- Whether holds with these patterns cover an event type. Alerts, notices and tests are never on hold.
 CREATE FUNCTION fencepost_is_held(event_type text, patterns text[]) RETURNS boolean
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
     AS $$ SELECT event_type LIKE ANY (patterns) AND event_type NOT LIKE 'fencepost.%' $$;
-REVOKE ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_tenant;
-GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_worker;
 
 
 -- Returns the patterns of the holds that stand, and of the discards of unsent events that are running.
 CREATE FUNCTION webhook_held_types() RETURNS text[]
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL
                  UNION ALL
                  SELECT unnest(r.patterns) FROM webhook_discard_rules r WHERE r.state = 'RUNNING');
 END $$;
-REVOKE ALL ON FUNCTION webhook_held_types() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_tenant;
-GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_worker;
 
 
 -- The same from a new snapshot, under a lock that whoever starts a hold waits for.
@@ -85,8 +71,6 @@ BEGIN
     PERFORM pg_advisory_xact_lock_shared('webhook_sending_holds'::regclass::oid::integer, 0);
     RETURN webhook_held_types();
 END $$;
-REVOKE ALL ON FUNCTION webhook_lock_held_types() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_lock_held_types() TO fencepost_worker;
 
 
 -- Returns what a delivery has to wait for, if anything.
@@ -99,13 +83,9 @@ BEGIN
     END IF;
     RETURN (SELECT 'endpoint' FROM webhook_down_endpoints e WHERE e.subscription_id = subscription AND NOT fencepost_is_test(event_type));
 END $$;
-REVOKE ALL ON FUNCTION webhook_reason_to_defer(subscription uuid, event_type text, held_types text[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_reason_to_defer(subscription uuid, event_type text, held_types text[]) TO fencepost_worker;
 
 
 -- Returns how far a deferral moves a due time: to the end of the three days, or out of reach.
 CREATE FUNCTION fencepost_deferral_limit(reason text) RETURNS interval
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
     AS $$ SELECT CASE reason WHEN 'endpoint' THEN interval '72 hours' WHEN 'hold' THEN interval '24000 hours' END $$;
-REVOKE ALL ON FUNCTION fencepost_deferral_limit(reason text) FROM PUBLIC;
-GRANT ALL ON FUNCTION fencepost_deferral_limit(reason text) TO fencepost_worker;

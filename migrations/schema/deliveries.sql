@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- One event for one subscription, in its current state. Triggers allow only the moves of fencepost/deliveries/states.py.
 --   seq            the number of its newest trail row
@@ -47,15 +48,12 @@ CREATE TABLE webhook_deliveries (
     CONSTRAINT budget_in_count CHECK (((budget_start >= 0) AND (budget_start <= attempt_count))),
     CONSTRAINT dead_says_why CHECK ((((current_state = 'DLQ'::text) = (dead_at IS NOT NULL)) AND ((dead_at IS NULL) = (dead_reason IS NULL)))),
     CONSTRAINT discarded_is_dead CHECK (((discarded_at IS NULL) OR (dead_at IS NOT NULL))),
-    CONSTRAINT lane_known CHECK ((lane = ANY (ARRAY[0, 1, 2])))
+    CONSTRAINT held_has_lease CHECK ((((current_state = ANY (webhook_states('held'::text))) = (worker_id IS NOT NULL)) AND ((worker_id IS NULL) = (lease_expires_at IS NULL)))),
+    CONSTRAINT lane_known CHECK ((lane = ANY (ARRAY[0, 1, 2]))),
+    CONSTRAINT state_known CHECK ((current_state = ANY (webhook_states('all'::text)))),
+    CONSTRAINT unfinished_has_due CHECK (((current_state = ANY (webhook_states('unfinished'::text))) = (next_attempt_at IS NOT NULL)))
 )
 WITH (autovacuum_vacuum_scale_factor='0.01', autovacuum_vacuum_threshold='1000', autovacuum_vacuum_cost_delay='0', autovacuum_analyze_scale_factor='0.05', fillfactor='50');
-ALTER TABLE webhook_deliveries
-    ADD CONSTRAINT held_has_lease CHECK ((((current_state = ANY (webhook_states('held'::text))) = (worker_id IS NOT NULL)) AND ((worker_id IS NULL) = (lease_expires_at IS NULL)))) NOT VALID;
-ALTER TABLE webhook_deliveries
-    ADD CONSTRAINT state_known CHECK ((current_state = ANY (webhook_states('all'::text)))) NOT VALID;
-ALTER TABLE webhook_deliveries
-    ADD CONSTRAINT unfinished_has_due CHECK (((current_state = ANY (webhook_states('unfinished'::text))) = (next_attempt_at IS NOT NULL))) NOT VALID;
 ALTER TABLE ONLY webhook_deliveries
     ADD CONSTRAINT webhook_deliveries_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_deliveries_dead ON webhook_deliveries USING btree (dead_at, id, last_status, last_error) WHERE (dead_at IS NOT NULL);
@@ -90,21 +88,15 @@ CREATE TRIGGER webhook_deliveries_legal_values AFTER UPDATE OF budget_start, id,
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values;
 CREATE TRIGGER webhook_deliveries_replayed AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN (((old.replay_id IS NOT NULL) AND (new.worker_id IS NULL) AND ((new.current_state <> old.current_state) OR (new.replay_id IS DISTINCT FROM old.replay_id)))) EXECUTE FUNCTION webhook_note_replayed();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_replayed;
-CREATE CONSTRAINT TRIGGER webhook_deliveries_tell_dead AFTER UPDATE OF dead_at ON webhook_deliveries DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((new.dead_at IS NOT NULL) AND ((old.worker_id IS NOT NULL) OR ((new.dead_reason = 'replay_stopped'::text) AND (new.updated_at >= old.updated_at))))) EXECUTE FUNCTION webhook_tell_of_dead_letter();
+CREATE CONSTRAINT TRIGGER webhook_deliveries_tell_dead AFTER UPDATE OF dead_at ON webhook_deliveries DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((new.dead_at IS NOT NULL) AND (current_setting('session_replication_role'::text) <> 'replica'::text) AND ((old.worker_id IS NOT NULL) OR ((new.dead_reason = 'replay_stopped'::text) AND (new.updated_at >= old.updated_at))))) EXECUTE FUNCTION webhook_tell_of_dead_letter();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_tell_dead;
 CREATE TRIGGER webhook_durable BEFORE UPDATE OF attempt_count, last_status ON webhook_deliveries FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_deliveries FOR EACH ROW WHEN ((current_setting('session_replication_role'::text) = 'replica'::text)) EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_sequence;
-GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_deliveries TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_deliveries TO fencepost_dashboard;
-GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
-    ON TABLE webhook_deliveries TO fencepost_dashboard;
-GRANT UPDATE (current_state, seq, attempt_count, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, worker_id, lease_expires_at, fencing_token, expiries, last_status, last_error, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered, deferred_for, deferred_from, deferred_until, first_due_at)
-    ON TABLE webhook_deliveries TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_deliveries AS
+CREATE VIEW @views@.webhook_deliveries AS
  SELECT id,
     event_id,
     subscription_id,
@@ -140,10 +132,7 @@ CREATE VIEW public_fencepost_tenant.webhook_deliveries AS
    FROM webhook_deliveries
   WHERE ((tenant = fencepost_tenant()) AND ((id < ( SELECT fencepost_uuid7_floor(webhook_tenant_since()) AS fencepost_uuid7_floor)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_deliveries ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
-GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
-    ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_deliveries ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
 -- Returns a list of fencepost/deliveries/states.py to the guards.
@@ -190,7 +179,7 @@ END $$;
 -- Raises the error for an illegal move. The triggers' WHEN clauses do the checking.
 CREATE FUNCTION webhook_refuse_move() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF fencepost_is_replicating() THEN   -- the publisher has checked it
@@ -229,16 +218,12 @@ ALTER TABLE ONLY webhook_flows
     ADD CONSTRAINT webhook_flows_pkey PRIMARY KEY (subscription_id);
 ALTER TABLE ONLY webhook_flows
     ADD CONSTRAINT webhook_flows_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
-GRANT SELECT ON TABLE webhook_flows TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_flows TO fencepost_dashboard;
-GRANT UPDATE (version, tokens, refilled_at)
-    ON TABLE webhook_flows TO fencepost_worker;
 
 
 -- Keeps a row of webhook_flows for each subscription that has a limit or an order.
 CREATE FUNCTION webhook_keep_flow() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF NEW.removed_at IS NULL
@@ -256,7 +241,6 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_flow() FROM PUBLIC;
 
 
 -- The same for a tenant, with the subscription after which its next turn starts.
@@ -272,21 +256,17 @@ ALTER TABLE ONLY webhook_tenant_flows
     ADD CONSTRAINT webhook_tenant_flows_pkey PRIMARY KEY (tenant);
 ALTER TABLE ONLY webhook_tenant_flows
     ADD CONSTRAINT webhook_tenant_flows_tenant_fkey FOREIGN KEY (tenant) REFERENCES webhook_tenants(id) ON DELETE CASCADE;
-GRANT SELECT ON TABLE webhook_tenant_flows TO fencepost_worker;
-GRANT UPDATE (version, tokens, refilled_at, served)
-    ON TABLE webhook_tenant_flows TO fencepost_worker;
 
 
 -- Adds that row for a new tenant.
 CREATE FUNCTION webhook_add_tenant_flow() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     INSERT INTO webhook_tenant_flows (tenant) VALUES (NEW.id);
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_add_tenant_flow() FROM PUBLIC;
 
 
 -- Encrypted results of transformations, so that retries send the same bytes.
@@ -302,22 +282,17 @@ ALTER TABLE ONLY webhook_bodies
 CREATE INDEX webhook_bodies_of_event ON webhook_bodies USING btree (event_id);
 ALTER TABLE ONLY webhook_bodies
     ADD CONSTRAINT body_of_payload FOREIGN KEY (event_id) REFERENCES webhook_payloads(event_id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,DELETE,MAINTAIN ON TABLE webhook_bodies TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_bodies TO fencepost_dashboard;
-GRANT UPDATE (content_type, sealed)
-    ON TABLE webhook_bodies TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_bodies AS
+CREATE VIEW @views@.webhook_bodies AS
  SELECT delivery_id,
     event_id,
     content_type,
     sealed
    FROM webhook_bodies r
   WHERE (( SELECT true
-           FROM public_fencepost_tenant.webhook_deliveries d
+           FROM @views@.webhook_deliveries d
           WHERE (d.id = r.delivery_id)) AND (NOT webhook_is_withheld(event_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_bodies TO fencepost_tenant;
 
 
 -- Encrypted responses of receivers; by default only the failures.
@@ -329,20 +304,17 @@ CREATE TABLE webhook_responses (
 );
 ALTER TABLE ONLY webhook_responses
     ADD CONSTRAINT webhook_responses_pkey PRIMARY KEY (delivery_id, attempt);
-GRANT INSERT,MAINTAIN ON TABLE webhook_responses TO fencepost_worker;
-GRANT SELECT,DELETE ON TABLE webhook_responses TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_responses AS
+CREATE VIEW @views@.webhook_responses AS
  SELECT delivery_id,
     attempt,
     sealed,
     created_at
    FROM webhook_responses r
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_deliveries d
+           FROM @views@.webhook_deliveries d
           WHERE (d.id = r.delivery_id));
-GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_responses TO fencepost_tenant;
 
 
 -- Whether an event type is that of a test, which has one attempt, outside the order, and no effect on health.
@@ -351,13 +323,8 @@ CREATE FUNCTION fencepost_is_test(event_type text) RETURNS boolean
     AS $$ SELECT left(event_type, 14) = 'fencepost.test' $$;
 
 
--- Returns a delivery's error class. token_unavailable is stored as http_5xx without a status.
-CREATE FUNCTION webhook_error(last_error text, last_status integer) RETURNS text
-    LANGUAGE sql IMMUTABLE PARALLEL SAFE
-    AS $$ SELECT CASE WHEN last_error = 'http_5xx' AND coalesce(last_status, 0) = 0 THEN 'token_unavailable' ELSE last_error END $$;
-
-
 -- One row for each start of a worker, with its last heartbeat. Its revision is the newest migration that it knows.
+-- Until shares_until, it has a share of the fan-out's buckets.
 CREATE TABLE webhook_workers (
     worker_id text NOT NULL,
     node text NOT NULL,
@@ -379,18 +346,15 @@ CREATE TABLE webhook_workers (
     environment text,
     failing_jobs jsonb DEFAULT '{}'::jsonb NOT NULL,
     sends_mail boolean DEFAULT false NOT NULL,
+    shares_until timestamp with time zone,
     CONSTRAINT webhook_workers_state_check CHECK ((state = ANY (ARRAY['running'::text, 'draining'::text, 'stopped'::text])))
 );
 ALTER TABLE ONLY webhook_workers
     ADD CONSTRAINT webhook_workers_pkey PRIMARY KEY (worker_id);
 CREATE TRIGGER webhook_workers_admit BEFORE INSERT ON webhook_workers FOR EACH ROW EXECUTE FUNCTION webhook_admit_worker();
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_workers TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_workers TO fencepost_dashboard;
-GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead, failing_jobs)
-    ON TABLE webhook_workers TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_workers AS
+CREATE VIEW @views@.webhook_workers AS
  SELECT NULL::text AS worker_id,
     NULL::text AS node,
     NULL::text AS trouble,
@@ -398,13 +362,12 @@ CREATE VIEW public_fencepost_tenant.webhook_workers AS
     started_at,
     beat_at
    FROM webhook_workers;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_workers TO fencepost_tenant;
 
 
 -- Refuses the heartbeats of a worker below serves_from, which then stops claiming.
 CREATE FUNCTION webhook_admit_worker() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF NEW.state = 'running' AND coalesce(NEW.revision, '') < (SELECT v.serves_from FROM fencepost_schema_version v) THEN
@@ -412,7 +375,6 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_admit_worker() FROM PUBLIC;
 
 
 -- Rows that the database refused to write. They are retried later, so that the rest of their batch goes on.
@@ -428,23 +390,20 @@ CREATE TABLE webhook_refused_rows (
 );
 ALTER TABLE ONLY webhook_refused_rows
     ADD CONSTRAINT webhook_refused_rows_pkey PRIMARY KEY (step, id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_refused_rows TO fencepost_worker;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_refused_rows TO fencepost_dashboard;
-GRANT UPDATE (error, refused_at, retry_at, bulk_ids, is_locked)
-    ON TABLE webhook_refused_rows TO fencepost_dashboard;
-GRANT UPDATE (error, refused_at, retry_at, bulk_ids, is_locked)
-    ON TABLE webhook_refused_rows TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_refused_rows AS
+CREATE VIEW @views@.webhook_refused_rows AS
  SELECT step,
     id,
-    error,
+    ''::text AS error,
     since,
     refused_at,
     retry_at,
-    bulk_ids,
+    '{}'::uuid[] AS bulk_ids,
     is_locked
-   FROM webhook_refused_rows
-  WHERE false;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_refused_rows TO fencepost_tenant;
+   FROM webhook_refused_rows r
+  WHERE (( SELECT true
+           FROM @views@.webhook_deliveries d
+          WHERE (d.id = r.id)) OR ( SELECT true
+           FROM @views@.webhook_events e
+          WHERE (e.id = r.id)));

@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The values of FENCEPOST_ENVIRONMENT whose workers may send from this database.
 --   is_detached   it is a copy that was made safe
@@ -16,7 +17,6 @@ CREATE TABLE webhook_environment (
 );
 ALTER TABLE ONLY webhook_environment
     ADD CONSTRAINT webhook_environment_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_environment TO fencepost_worker;
 
 
 -- A random id. A dump does not hold it, so every restore draws another. A restart, a failover and pg_upgrade keep it.
@@ -33,7 +33,7 @@ CREATE MATERIALIZED VIEW webhook_origin AS
 -- Returns that id, or NULL until a restore has drawn it.
 CREATE FUNCTION webhook_read_origin() RETURNS uuid
     LANGUAGE plpgsql STABLE
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF (SELECT c.relispopulated FROM pg_class c WHERE c.oid = to_regclass('webhook_origin')) THEN
@@ -41,13 +41,12 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_read_origin() FROM PUBLIC;
 
 
 -- Whether this is a copy that nobody has confirmed or detached.
 CREATE FUNCTION webhook_is_restored() RETURNS boolean
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN EXISTS (
@@ -56,53 +55,44 @@ BEGIN
            AND ((e.origin = webhook_read_origin()) IS NOT TRUE
                 OR e.database_oid <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())));
 END $$;
-REVOKE ALL ON FUNCTION webhook_is_restored() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_tenant;
-GRANT ALL ON FUNCTION webhook_is_restored() TO fencepost_worker;
 
 
 -- When this database's oldest transaction began. Its callers need no pg_read_all_stats, which shows every statement of the server.
 CREATE FUNCTION webhook_oldest_transaction() RETURNS timestamp with time zone
     LANGUAGE sql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 SELECT min(a.xact_start)
   FROM pg_stat_activity a
  WHERE a.datname = current_database() AND a.pid <> pg_backend_pid() AND a.backend_type = 'client backend'
 $$;
-REVOKE ALL ON FUNCTION webhook_oldest_transaction() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_oldest_transaction() TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_oldest_transaction() TO fencepost_worker;
 
 
 -- Differs in any copy of this database, and after a restart.
 CREATE FUNCTION fencepost_instance() RETURNS text
     LANGUAGE sql STABLE
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(), 'webhook_environment'::regclass::oid)
 $$;
-REVOKE ALL ON FUNCTION fencepost_instance() FROM PUBLIC;
 
 
 -- Accepts a known name and the first one. While it is unnamed, the original also accepts one in place of none.
 CREATE FUNCTION webhook_accepts_environment(name text) RETURNS boolean
     LANGUAGE sql STABLE
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 SELECT name = ANY (e.names)
        OR e.names = '{}'
        OR (e.names = '{""}' AND e.instance = fencepost_instance())
   FROM webhook_environment e
 $$;
-REVOKE ALL ON FUNCTION webhook_accepts_environment(name text) FROM PUBLIC;
 
 
 -- Records a name if it is accepted, and returns the names whose workers may send. A restored database returns none.
 CREATE FUNCTION webhook_join_environment(name text) RETURNS text[]
     LANGUAGE sql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 UPDATE webhook_environment e
    SET names = CASE WHEN name = ANY (e.names) THEN e.names ELSE ARRAY[name] END,
@@ -113,14 +103,12 @@ UPDATE webhook_environment e
    AND NOT webhook_is_restored();
 SELECT CASE WHEN webhook_is_restored() THEN '{}' ELSE e.names END FROM webhook_environment e;
 $$;
-REVOKE ALL ON FUNCTION webhook_join_environment(name text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_join_environment(name text) TO fencepost_worker;
 
 
 -- Returns the names, and which running workers hold back.
 CREATE FUNCTION webhook_read_environment(name text, silence interval) RETURNS TABLE(names text[], is_detached boolean, is_accepted boolean, held text[], is_sending boolean)
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN QUERY
@@ -134,6 +122,3 @@ BEGIN
              FROM webhook_workers w
             WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - silence) w;
 END $$;
-REVOKE ALL ON FUNCTION webhook_read_environment(name text, silence interval) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_read_environment(name text, silence interval) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_read_environment(name text, silence interval) TO fencepost_tenant;

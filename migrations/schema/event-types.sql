@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The event catalogue. json rather than jsonb keeps the author's order of keys.
 CREATE TABLE webhook_event_types (
@@ -26,11 +27,9 @@ CREATE TRIGGER webhook_event_types_access BEFORE INSERT OR UPDATE OF internal, f
 CREATE TRIGGER webhook_event_types_private AFTER INSERT OR UPDATE ON webhook_event_types FOR EACH ROW WHEN ((new.internal OR (new.feature IS NOT NULL))) EXECUTE FUNCTION webhook_note_private_type();
 ALTER TABLE webhook_event_types ENABLE ALWAYS TRIGGER webhook_event_types_private;
 CREATE TRIGGER webhook_event_types_version BEFORE INSERT OR DELETE OR UPDATE ON webhook_event_types FOR EACH STATEMENT EXECUTE FUNCTION webhook_change_catalogue_version();
-GRANT SELECT ON TABLE webhook_event_types TO fencepost_worker;
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_event_types TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_event_types AS
+CREATE VIEW @views@.webhook_event_types AS
  SELECT name,
     description,
     group_name,
@@ -44,13 +43,12 @@ CREATE VIEW public_fencepost_tenant.webhook_event_types AS
     label
    FROM webhook_event_types
   WHERE (name <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[]));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_event_types TO fencepost_tenant;
 
 
 -- Returns the private event types that a tenant neither sees nor receives: all of them, or only one.
 CREATE FUNCTION webhook_closed_types(whose text, only_type text DEFAULT NULL::text) RETURNS text[]
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     -- Names are ASCII and sort before a tilde, so one range serves both questions.
@@ -59,16 +57,12 @@ BEGIN
                     AND t.name BETWEEN coalesce(only_type, '') AND coalesce(only_type, '~')
                     AND (t.feature = ANY ((SELECT n.features FROM webhook_tenants n WHERE n.id = whose)::text[])) IS NOT TRUE);
 END $$;
-REVOKE ALL ON FUNCTION webhook_closed_types(whose text, only_type text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_worker;
-GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_tenant;
 
 
 -- Returns when each private event type was closed to a tenant, as an object of multiranges.
 CREATE FUNCTION webhook_closed_periods(whose text) RETURNS jsonb
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN (
@@ -98,16 +92,12 @@ BEGIN
                  WHERE (t.internal OR t.feature IS NOT NULL) AND (t.feature = ANY (f.features)) IS NOT TRUE
                  GROUP BY t.name) c);
 END $$;
-REVOKE ALL ON FUNCTION webhook_closed_periods(whose text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_closed_periods(whose text) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_closed_periods(whose text) TO fencepost_tenant;
-GRANT ALL ON FUNCTION webhook_closed_periods(whose text) TO fencepost_worker;
 
 
 -- Records who could get an event type before an edit.
 CREATE FUNCTION webhook_keep_former_access() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     -- A type is public until it is in the catalogue. A restored row brings its own history.
@@ -118,20 +108,18 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_former_access() FROM PUBLIC;
 
 
 -- Records the features that a tenant had before an edit.
 CREATE FUNCTION webhook_keep_former_features() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     NEW.former_features := coalesce(OLD.former_features, '[]')
                            || jsonb_build_object('until', fencepost_now(), 'features', OLD.features);
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_former_features() FROM PUBLIC;
 
 
 -- The types that have ever been private, whose events `verify` does not expect at tenants' subscriptions.
@@ -140,20 +128,18 @@ CREATE TABLE webhook_once_private_types (
 );
 ALTER TABLE ONLY webhook_once_private_types
     ADD CONSTRAINT webhook_once_private_types_pkey PRIMARY KEY (name);
-GRANT SELECT ON TABLE webhook_once_private_types TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_once_private_types AS
+CREATE VIEW @views@.webhook_once_private_types AS
  SELECT name
    FROM webhook_once_private_types p
   WHERE (name <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[]));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_once_private_types TO fencepost_tenant;
 
 
 -- Fills that table.
 CREATE FUNCTION webhook_note_private_type() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF fencepost_is_replicating() THEN   -- a subscriber gets this row from its publisher
@@ -162,7 +148,6 @@ BEGIN
     INSERT INTO webhook_once_private_types VALUES (NEW.name) ON CONFLICT DO NOTHING;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_note_private_type() FROM PUBLIC;
 
 
 -- A random version, under which producers cache schemas.
@@ -176,19 +161,18 @@ ALTER TABLE ONLY webhook_catalogue_version
 -- Replaces that version at every edit.
 CREATE FUNCTION webhook_change_catalogue_version() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     UPDATE webhook_catalogue_version SET version = gen_random_uuid();
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_change_catalogue_version() FROM PUBLIC;
 
 
 -- Returns the version if any type refuses invalid payloads, and this type's schema if it does.
 CREATE FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) RETURNS record
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     SELECT v.version INTO version FROM webhook_catalogue_version v
@@ -197,10 +181,6 @@ BEGIN
         SELECT t.schema INTO schema FROM webhook_event_types t WHERE t.name = event_type AND t.validation = 'refuse';
     END IF;
 END $$;
-REVOKE ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_refusing_schema(event_type text, OUT version text, OUT schema text) TO fencepost_tenant;
 
 
 -- Events whose schema check is still to run. Fan-out only queues it, since a payload can make it slow.
@@ -213,9 +193,6 @@ ALTER TABLE ONLY webhook_unchecked_events
     ADD CONSTRAINT webhook_unchecked_events_pkey PRIMARY KEY (event_id);
 ALTER TABLE ONLY webhook_unchecked_events
     ADD CONSTRAINT unchecked_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_unchecked_events TO fencepost_worker;
-GRANT UPDATE (due_at, is_slow)
-    ON TABLE webhook_unchecked_events TO fencepost_worker;
 
 
 -- Why an event does not fit its schema. The message has nothing of the payload.
@@ -230,18 +207,15 @@ ALTER TABLE ONLY webhook_schema_findings
 CREATE INDEX webhook_schema_findings_of_type ON webhook_schema_findings USING btree (event_type, event_id);
 ALTER TABLE ONLY webhook_schema_findings
     ADD CONSTRAINT finding_of_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_schema_findings TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_schema_findings TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_schema_findings AS
+CREATE VIEW @views@.webhook_schema_findings AS
  SELECT event_id,
     event_type,
     message,
     created_at
    FROM webhook_schema_findings
   WHERE false;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_schema_findings TO fencepost_tenant;
 
 
 -- When each event type was last published.
@@ -251,18 +225,13 @@ CREATE TABLE webhook_published_types (
 );
 ALTER TABLE ONLY webhook_published_types
     ADD CONSTRAINT webhook_published_types_pkey PRIMARY KEY (name);
-GRANT SELECT ON TABLE webhook_published_types TO fencepost_dashboard;
-GRANT SELECT,INSERT ON TABLE webhook_published_types TO fencepost_worker;
-GRANT UPDATE (last_published_at)
-    ON TABLE webhook_published_types TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_published_types AS
+CREATE VIEW @views@.webhook_published_types AS
  SELECT name,
     last_published_at
    FROM webhook_published_types
   WHERE false;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_types TO fencepost_tenant;
 
 
 -- The positions of the scans that fill that table. The later ones find events that were committed late.
@@ -272,6 +241,3 @@ CREATE TABLE webhook_type_passes (
 );
 ALTER TABLE ONLY webhook_type_passes
     ADD CONSTRAINT webhook_type_passes_pkey PRIMARY KEY (lag);
-GRANT SELECT ON TABLE webhook_type_passes TO fencepost_worker;
-GRANT UPDATE (last_id)
-    ON TABLE webhook_type_passes TO fencepost_worker;

@@ -1,7 +1,8 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- One row for each published event.
---   sealed_by             who encrypts the payload; 'fan-out' or NULL while it waits in clear in an outbox
+--   sealed_by             who encrypts the payload; until the fan-out has, it waits in clear in the outbox
 --   only_subscription_id  the event goes to this subscription alone
 --   written_in            the publishing transaction, recorded only while somebody listens
 --   relayed_at            when it came from a source; created_at is its time in the application
@@ -17,7 +18,7 @@ CREATE TABLE webhook_events (
     only_subscription_id uuid,
     erased_at timestamp with time zone,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
-    traceparent text DEFAULT "substring"(current_setting('fencepost.traceparent'::text, true), '^(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|$)'::text),
+    traceparent text,
     tenant text COLLATE pg_catalog."C",
     written_in bigint DEFAULT 
 CASE
@@ -25,35 +26,25 @@ CASE
     ELSE NULL::bigint
 END,
     relayed_at timestamp with time zone,
-    tracestate text DEFAULT "substring"("left"(current_setting('fencepost.tracestate'::text, true), 8193), '^[\t -~]+$'::text),
+    tracestate text,
     payload_digest bytea,
-    CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0))
+    CONSTRAINT event_type_form CHECK (fencepost_is_event_type(event_type)),
+    CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0)),
+    CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text, 'relay'::text])))
 );
-ALTER TABLE webhook_events
-    ADD CONSTRAINT event_type_form CHECK (fencepost_is_event_type(event_type)) NOT VALID;
 ALTER TABLE ONLY webhook_events
     ADD CONSTRAINT webhook_events_pkey PRIMARY KEY (id);
-ALTER TABLE webhook_events
-    ADD CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text, 'relay'::text]))) NOT VALID;
 CREATE INDEX webhook_events_erased ON webhook_events USING btree (id) WHERE (erased_at IS NOT NULL);
 CREATE INDEX webhook_events_misdated ON webhook_events USING btree (created_at) WHERE fencepost_is_misdated(id, created_at);
 CREATE INDEX webhook_events_of_tenant ON webhook_events USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_events_own ON webhook_events USING btree (id) WHERE ((tenant IS NULL) AND (event_type ~~ 'fencepost.%'::text));
 CREATE INDEX webhook_events_written ON webhook_events USING btree (written_in, id) WHERE (written_in IS NOT NULL);
-CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_events FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
-ALTER TABLE webhook_events ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE TRIGGER webhook_events_references BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW EXECUTE FUNCTION webhook_erase_references();
 CREATE TRIGGER webhook_events_shared BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN ((fencepost_tenant() IS NOT NULL)) EXECUTE FUNCTION webhook_keep_shared_payload();
 CREATE TRIGGER webhook_events_sources AFTER UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN (((new.erased_at IS NOT NULL) AND (old.erased_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
-GRANT SELECT,MAINTAIN ON TABLE webhook_events TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_events TO fencepost_dashboard;
-GRANT UPDATE (erased_at)
-    ON TABLE webhook_events TO fencepost_dashboard;
-GRANT UPDATE (sealed_by)
-    ON TABLE webhook_events TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_events AS
+CREATE VIEW @views@.webhook_events AS
  SELECT id,
     event_type,
     content_type,
@@ -73,13 +64,10 @@ CREATE VIEW public_fencepost_tenant.webhook_events AS
     tracestate
    FROM webhook_events e
   WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
+           FROM @views@.webhook_subscriptions s
           WHERE (s.id = e.only_subscription_id))) AND ((event_type <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[])) OR ( SELECT bool_or((d.tenant = e.tenant)) AS bool_or
            FROM webhook_deliveries d
           WHERE (d.event_id = e.id))) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
-GRANT UPDATE (erased_at)
-    ON TABLE public_fencepost_tenant.webhook_events TO fencepost_tenant;
 
 
 -- Encrypted payloads, kept apart so that lists of events do not read them.
@@ -92,11 +80,9 @@ WITH (toast_tuple_target='4064');
 ALTER TABLE ONLY webhook_payloads ALTER COLUMN sealed SET STORAGE EXTERNAL;
 ALTER TABLE ONLY webhook_payloads
     ADD CONSTRAINT webhook_payloads_pkey PRIMARY KEY (event_id);
-GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_payloads TO fencepost_worker;
-GRANT SELECT,DELETE ON TABLE webhook_payloads TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_payloads AS
+CREATE VIEW @views@.webhook_payloads AS
  SELECT event_id,
     key_id,
         CASE
@@ -105,9 +91,8 @@ CREATE VIEW public_fencepost_tenant.webhook_payloads AS
         END AS sealed
    FROM webhook_payloads r
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id));
-GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_payloads TO fencepost_tenant;
 
 
 -- An event's references, such as an order number: in clear from SQL until fan-out, otherwise encrypted.
@@ -122,22 +107,17 @@ ALTER TABLE ONLY webhook_references
     ADD CONSTRAINT webhook_references_pkey PRIMARY KEY (event_id);
 CREATE INDEX webhook_references_missed ON webhook_references USING btree (retry_at) WHERE (retry_at IS NOT NULL);
 CREATE TRIGGER webhook_references_hashes AFTER DELETE ON webhook_references REFERENCING OLD TABLE AS deleted FOR EACH STATEMENT EXECUTE FUNCTION webhook_delete_hashes();
-GRANT SELECT,MAINTAIN ON TABLE webhook_references TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_references TO fencepost_dashboard;
-GRANT UPDATE (clear, sealed, retry_at)
-    ON TABLE webhook_references TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_references AS
+CREATE VIEW @views@.webhook_references AS
  SELECT event_id,
     clear,
     sealed,
     retry_at
    FROM webhook_references r
   WHERE (( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_references TO fencepost_tenant;
 
 
 -- Keyed hashes for the search, two for each reference: of "4711" and of "order:4711".
@@ -150,20 +130,17 @@ CREATE TABLE webhook_hashed_references (
 ALTER TABLE ONLY webhook_hashed_references
     ADD CONSTRAINT webhook_hashed_references_pkey PRIMARY KEY (event_id, hash);
 CREATE INDEX webhook_hashed_references_search ON webhook_hashed_references USING btree (bucket, hash, tenant, event_id);
-GRANT INSERT,MAINTAIN ON TABLE webhook_hashed_references TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_hashed_references TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_hashed_references AS
+CREATE VIEW @views@.webhook_hashed_references AS
  SELECT hash,
     event_id,
     tenant,
     bucket
    FROM webhook_hashed_references r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_hashed_references TO fencepost_tenant;
 
 
 -- The same without their buckets. Search here: the view names each bucket, as the index requires.
@@ -174,11 +151,9 @@ CREATE VIEW webhook_reference_hashes AS
    FROM webhook_hashed_references h
   WHERE (bucket = ANY (ARRAY( SELECT b.bucket
            FROM webhook_buckets_in_use b)));
-GRANT SELECT ON TABLE webhook_reference_hashes TO fencepost_dashboard;
-GRANT SELECT,INSERT ON TABLE webhook_reference_hashes TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
+CREATE VIEW @views@.webhook_reference_hashes AS
  SELECT hash,
     event_id,
     tenant
@@ -189,9 +164,8 @@ CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
           WHERE (webhook_reference_hashes.tenant = fencepost_tenant())
           ORDER BY webhook_reference_hashes.event_id DESC) r
   WHERE (( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_hashes TO fencepost_tenant;
 
 
 -- Every bucket that may have hashes.
@@ -199,13 +173,11 @@ CREATE VIEW webhook_buckets_in_use AS
  SELECT unnest((0 || ( SELECT (ARRAY( SELECT generate_series(fencepost_merged_bucket(b.newest), '-1'::integer) AS generate_series) || ARRAY( SELECT generate_series(b.oldest, b.newest) AS generate_series))
            FROM webhook_reference_buckets b
           WHERE b.is_only_row))) AS bucket;
-GRANT SELECT ON TABLE webhook_buckets_in_use TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_buckets_in_use AS
+CREATE VIEW @views@.webhook_buckets_in_use AS
  SELECT bucket
    FROM webhook_buckets_in_use;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_buckets_in_use TO fencepost_tenant;
 
 
 -- The range of buckets that are not merged yet. Bucket 0 is never merged, and there is no row until it is full.
@@ -217,19 +189,16 @@ CREATE TABLE webhook_reference_buckets (
 );
 ALTER TABLE ONLY webhook_reference_buckets
     ADD CONSTRAINT webhook_reference_buckets_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_reference_buckets TO fencepost_worker;
 
 
 -- The bucket for new hashes. It is small, so they change few pages of the index.
 CREATE FUNCTION webhook_newest_bucket() RETURNS integer
     LANGUAGE plpgsql STABLE
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN coalesce((SELECT b.newest FROM webhook_reference_buckets b WHERE b.is_only_row), 0);
 END $$;
-REVOKE ALL ON FUNCTION webhook_newest_bucket() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_newest_bucket() TO fencepost_worker;
 
 
 -- The bucket into which another is merged: -1 for 1 to 256, -2 for the next 256, and so on.
@@ -241,7 +210,7 @@ CREATE FUNCTION fencepost_merged_bucket(bucket integer) RETURNS integer
 -- Begins a new bucket if the newest is full, and merges a batch of old hashes. Returns whether to go on.
 CREATE FUNCTION webhook_arrange_buckets() RETURNS boolean
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     SET enable_sort TO 'off'
@@ -284,14 +253,12 @@ BEGIN
     UPDATE webhook_reference_buckets b SET oldest = merging + 1 WHERE b.is_only_row;
     RETURN true;
 END $$;
-REVOKE ALL ON FUNCTION webhook_arrange_buckets() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_arrange_buckets() TO fencepost_worker;
 
 
 -- Deletes the hashes of deleted references.
 CREATE FUNCTION webhook_delete_hashes() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
@@ -300,7 +267,6 @@ BEGIN
     DELETE FROM webhook_hashed_references h WHERE h.event_id = ANY (ARRAY(SELECT r.event_id FROM deleted r));
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_delete_hashes() FROM PUBLIC;
 
 
 -- The keys of those hashes, encrypted with the payload keys so that a rotation changes no hash.
@@ -310,21 +276,18 @@ CREATE TABLE webhook_reference_keys (
 );
 ALTER TABLE ONLY webhook_reference_keys
     ADD CONSTRAINT webhook_reference_keys_pkey PRIMARY KEY (id);
-GRANT SELECT,INSERT ON TABLE webhook_reference_keys TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_reference_keys TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_reference_keys AS
+CREATE VIEW @views@.webhook_reference_keys AS
  SELECT id,
     sealed
    FROM webhook_reference_keys;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_keys TO fencepost_tenant;
 
 
 -- Stores references that a worker has encrypted, and their hashes. Those that it missed for lack of a key are tried again.
 CREATE FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed_refs bytea[], missed uuid[], hashed_ids uuid[], hashes uuid[]) RETURNS void
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     AS $$
@@ -349,14 +312,12 @@ BEGIN
       FROM (SELECT unnest(hashes), unnest(hashed_ids)) AS h(hash, event_id)
         ON CONFLICT DO NOTHING;
 END $$;
-REVOKE ALL ON FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed_refs bytea[], missed uuid[], hashed_ids uuid[], hashes uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed_refs bytea[], missed uuid[], hashed_ids uuid[], hashes uuid[]) TO fencepost_worker;
 
 
 -- Deletes an event's references when it is erased. Skips the erasure if the event is not fanned out yet.
 CREATE FUNCTION webhook_erase_references() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = NEW.id) THEN
@@ -366,13 +327,12 @@ BEGIN
     NEW.payload_digest := NULL;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_references() FROM PUBLIC;
 
 
 -- Keeps a tenant from erasing a payload that a delivery to a subscription for every tenant still needs.
 CREATE FUNCTION webhook_keep_shared_payload() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF (SELECT bool_or(d.current_state <> 'DELIVERED' AND d.discarded_at IS NULL)
@@ -381,7 +341,6 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_shared_payload() FROM PUBLIC;
 
 
 -- Until when, in Unix time, events record written_in. A sequence, because older snapshots must see it too.
@@ -396,7 +355,7 @@ CREATE SEQUENCE webhook_listened_until
 -- Keeps events recording written_in for a day, and returns the last transaction that a poll of `fencepost listen` reads.
 CREATE FUNCTION webhook_listen(p_from bigint, p_xmax bigint) RETURNS bigint
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
     AS $$
@@ -413,6 +372,3 @@ BEGIN
               FROM (SELECT written_in FROM webhook_events WHERE written_in >= p_from AND written_in < p_xmax
                      ORDER BY written_in LIMIT 20000) e);
 END $$;
-REVOKE ALL ON FUNCTION webhook_listen(p_from bigint, p_xmax bigint) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_listen(p_from bigint, p_xmax bigint) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_listen(p_from bigint, p_xmax bigint) TO fencepost_tenant;

@@ -1,30 +1,9 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
--- Events that wait for fan-out, from batches without tenants, references or addressees. The payload is here only if it came in clear.
-CREATE TABLE webhook_outbox (
-    id bigint NOT NULL,
-    event_id uuid NOT NULL,
-    payload bytea,
-    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
-)
-WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', toast_tuple_target='4064');
-ALTER TABLE ONLY webhook_outbox ALTER COLUMN payload SET STORAGE MAIN;
-ALTER TABLE ONLY webhook_outbox
-    ADD CONSTRAINT webhook_outbox_event_id_key UNIQUE (event_id);
-ALTER TABLE ONLY webhook_outbox
-    ADD CONSTRAINT webhook_outbox_pkey PRIMARY KEY (id);
-CREATE CONSTRAINT TRIGGER webhook_outbox_doorbell AFTER INSERT ON webhook_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (webhook_is_worker_asleep()) EXECUTE FUNCTION webhook_ring();
-CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_outbox FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
-ALTER TABLE webhook_outbox ENABLE REPLICA TRIGGER webhook_sequence;
-GRANT SELECT,DELETE ON TABLE webhook_outbox TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_outbox TO fencepost_dashboard;
-GRANT UPDATE (payload)
-    ON TABLE webhook_outbox TO fencepost_worker;
-
-
--- All other events that wait for fan-out, which takes tenants in turn.
+-- Events that wait for fan-out, with or without a tenant. The payload is here only if it came in clear.
 CREATE TABLE webhook_tenant_outbox (
-    id bigint DEFAULT nextval('webhook_outbox_id_seq'::regclass) NOT NULL,
+    id bigint NOT NULL,
     event_id uuid NOT NULL,
     tenant text COLLATE pg_catalog."C",
     payload bytea,
@@ -42,13 +21,9 @@ CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_tenant_outbox FOR EACH R
 ALTER TABLE webhook_tenant_outbox ENABLE REPLICA TRIGGER webhook_sequence;
 CREATE CONSTRAINT TRIGGER webhook_tenant_outbox_doorbell AFTER INSERT ON webhook_tenant_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (webhook_is_worker_asleep()) EXECUTE FUNCTION webhook_ring();
 CREATE TRIGGER webhook_tenant_outbox_erasures AFTER DELETE ON webhook_tenant_outbox REFERENCING OLD TABLE AS gone FOR EACH STATEMENT EXECUTE FUNCTION webhook_queue_erasures();
-GRANT SELECT,DELETE ON TABLE webhook_tenant_outbox TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_tenant_outbox TO fencepost_dashboard;
-GRANT UPDATE (payload)
-    ON TABLE webhook_tenant_outbox TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_tenant_outbox AS
+CREATE VIEW @views@.webhook_tenant_outbox AS
  SELECT id,
     event_id,
     tenant,
@@ -59,14 +34,13 @@ CREATE VIEW public_fencepost_tenant.webhook_tenant_outbox AS
     created_at
    FROM webhook_tenant_outbox r
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id)));
-ALTER TABLE ONLY public_fencepost_tenant.webhook_tenant_outbox ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenant_outbox TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_tenant_outbox ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
--- Numbers both outboxes, which keeps the order of publishing.
-ALTER TABLE webhook_outbox ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+-- Numbers the outbox, which keeps the order of publishing.
+ALTER TABLE webhook_tenant_outbox ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     SEQUENCE NAME webhook_outbox_id_seq
     START WITH 1
     INCREMENT BY 1
@@ -76,41 +50,6 @@ ALTER TABLE webhook_outbox ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
 );
 
 
--- Both outboxes.
-CREATE VIEW webhook_outboxes AS
- SELECT webhook_outbox.id,
-    webhook_outbox.event_id,
-    (NULL::text COLLATE "C") AS tenant,
-    webhook_outbox.payload,
-    webhook_outbox.created_at
-   FROM webhook_outbox
-UNION ALL
- SELECT webhook_tenant_outbox.id,
-    webhook_tenant_outbox.event_id,
-    webhook_tenant_outbox.tenant,
-    webhook_tenant_outbox.payload,
-    webhook_tenant_outbox.created_at
-   FROM webhook_tenant_outbox;
-GRANT SELECT ON TABLE webhook_outboxes TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_outboxes TO fencepost_dashboard;
-
--- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_outboxes AS
- SELECT id,
-    event_id,
-    tenant,
-        CASE
-            WHEN (NOT webhook_is_withheld(event_id)) THEN payload
-            ELSE NULL::bytea
-        END AS payload,
-    created_at
-   FROM webhook_outboxes r
-  WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_outboxes TO fencepost_tenant;
-
-
 -- Until when, in Unix time, a worker sleeps. A sequence, because older snapshots must see it too.
 CREATE UNLOGGED SEQUENCE webhook_asleep_until
     START WITH 0
@@ -118,7 +57,6 @@ CREATE UNLOGGED SEQUENCE webhook_asleep_until
     MINVALUE 0
     NO MAXVALUE
     CACHE 1;
-GRANT SELECT,UPDATE ON SEQUENCE webhook_asleep_until TO fencepost_worker;
 
 
 -- Whether that time is still to come.
@@ -126,7 +64,7 @@ CREATE FUNCTION webhook_is_worker_asleep() RETURNS boolean
     LANGUAGE plpgsql
     AS $$
 BEGIN
-    RETURN pg_sequence_last_value('webhook_asleep_until') > date_part('epoch', fencepost_now());
+    RETURN pg_sequence_last_value('@schema@.webhook_asleep_until')::float8 > date_part('epoch', @schema@.fencepost_now());
 END $$;
 
 
@@ -137,16 +75,15 @@ CREATE UNLOGGED SEQUENCE webhook_silent_commits
     MINVALUE 0
     NO MAXVALUE
     CACHE 1;
-GRANT SELECT ON SEQUENCE webhook_silent_commits TO fencepost_worker;
 
 
 -- Wakes sleeping workers when an event or an edit commits. A NOTIFY locks the server until the flush, so only one at a time does.
 CREATE FUNCTION webhook_ring() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
-    bell CONSTANT oid := 'webhook_outbox'::regclass;
+    bell CONSTANT oid := 'webhook_tenant_outbox'::regclass;
 BEGIN
     IF coalesce(pg_sequence_last_value('webhook_asleep_until'), 0) <= date_part('epoch', fencepost_now()) THEN
         RETURN NULL;
@@ -164,14 +101,30 @@ BEGIN
     PERFORM pg_notify('webhook_outbox_' || bell, '');
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_ring() FROM PUBLIC;
+
+
+-- Locks buckets of tenants without waiting. Pass them in ascending order, so that of two rivals one wins.
+CREATE FUNCTION webhook_lock_buckets(buckets bigint[]) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    bucket integer;
+BEGIN
+    FOREACH bucket IN ARRAY buckets LOOP
+        -- The outbox's lock 0 is that of webhook_ring.
+        IF NOT pg_try_advisory_xact_lock('webhook_tenant_outbox'::regclass::oid::integer, bucket + 1) THEN
+            RETURN false;
+        END IF;
+    END LOOP;
+    RETURN true;
+END $$;
 
 
 -- Replaces events' outbox rows with their payloads, deliveries and first trail rows, and leases what nothing holds back.
 -- Writes nothing if the events are 'taken' by another worker or 'locked' by another transaction, or their deliveries 'too_many'.
-CREATE FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) RETURNS TABLE(outcome text, deliveries bigint, made_at timestamp with time zone, id uuid, place integer, subscription_id uuid, max_attempts integer, tenant text, endpoint_version text)
+CREATE FUNCTION webhook_fan_out(worker text, buckets bigint[], event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) RETURNS TABLE(outcome text, deliveries bigint, made_at timestamp with time zone, id uuid, place integer, subscription_id uuid, max_attempts integer, tenant text, endpoint_version text)
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
@@ -179,41 +132,31 @@ CREATE FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[
     AS $$
 #variable_conflict use_column
 DECLARE
-    of_tenants bigint;   -- how many of the events are in each outbox
-    plain bigint := 0;
-    tenant_rows tid[];   -- and where, which their locks keep true
-    plain_rows tid[];
+    outbox_rows tid[];   -- their locks keep these true
+    lease_detail CONSTANT jsonb := jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker');
     held_types text[];
     may_defer boolean;
     discarded uuid[];
-    unmarked uuid[];
-    plain_keys text[];   -- by the events' places
-    tenant_keys text[];
+    keys text[];   -- by the events' places
     key_tenants text[];
 BEGIN
     deliveries := 0;
-    -- One worker at a time, so that deliveries are created in publishing order.
-    IF NOT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) THEN
+    -- Whoever turns on "ordered" or starts a discard takes the first lock exclusively, and so waits for every fan-out.
+    IF NOT (pg_try_advisory_xact_lock_shared(hashtextextended('webhook_fan_out', 0)) AND webhook_lock_buckets(buckets)) THEN
         outcome := 'taken';
         RETURN NEXT;
         RETURN;
     END IF;
     -- The id must match too, because positions repeat after a restore or a failover.
-    SELECT count(*), array_agg(o.ctid) INTO of_tenants, tenant_rows
+    SELECT coalesce(array_agg(o.ctid), '{}') INTO outbox_rows
       FROM (SELECT unnest(positions), unnest(event_ids)) AS i(id, event_id)
      CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_tenant_outbox o
                           WHERE o.id = i.id AND o.event_id = i.event_id FOR UPDATE SKIP LOCKED) o;
-    IF of_tenants < cardinality(positions) THEN
-        SELECT count(*), array_agg(o.ctid) INTO plain, plain_rows
-          FROM (SELECT unnest(positions), unnest(event_ids)) AS i(id, event_id)
-         CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_outbox o
-                              WHERE o.id = i.id AND o.event_id = i.event_id FOR UPDATE SKIP LOCKED) o;
-        IF of_tenants + plain < cardinality(positions) THEN
-            outcome := CASE WHEN (SELECT count(*) FROM webhook_outboxes o WHERE o.event_id = ANY (event_ids)) < cardinality(event_ids)
-                            THEN 'taken' ELSE 'locked' END;
-            RETURN NEXT;
-            RETURN;
-        END IF;
+    IF cardinality(outbox_rows) < cardinality(positions) THEN
+        outcome := CASE WHEN (SELECT count(*) FROM webhook_tenant_outbox o WHERE o.event_id = ANY (event_ids)) < cardinality(event_ids)
+                        THEN 'taken' ELSE 'locked' END;
+        RETURN NEXT;
+        RETURN;
     END IF;
 
     held_types := webhook_held_types();
@@ -221,6 +164,12 @@ BEGIN
     IF EXISTS (SELECT FROM webhook_discard_rules r WHERE r.state IN ('RUNNING', 'DONE', 'FAILED')) THEN
         discarded := (SELECT array_agg(DISTINCT e.event_id) FROM webhook_discarded_events e WHERE e.event_id = ANY (event_ids));
         IF discarded IS NOT NULL THEN
+            -- One at a time updates the rules' counts. A wait for that could time out, and set an event aside.
+            IF NOT pg_try_advisory_xact_lock('webhook_discard_rules'::regclass::oid::integer, 0) THEN
+                outcome := 'taken';
+                RETURN NEXT;
+                RETURN;
+            END IF;
             slots := 0;
         END IF;
     END IF;
@@ -293,8 +242,7 @@ BEGIN
                                          'sealed_by', CASE WHEN payloads[m.place] IS NOT NULL THEN 'fan-out'
                                                            WHEN starts_with(m.node, 'outbox of ') THEN 'relay' ELSE 'producer' END), made_at
                UNION ALL
-               SELECT 3, 'LEASED', worker, 1, jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'),
-                      m.leased_at
+               SELECT 3, 'LEASED', worker, 1, lease_detail, m.leased_at
                 WHERE m.leased_at IS NOT NULL) r
     )
     -- A row for each lease, or else one for the count of the deliveries that are due.
@@ -310,42 +258,25 @@ BEGIN
     IF discarded IS NOT NULL THEN
         PERFORM webhook_apply_discard_rules(discarded);
     END IF;
-    IF plain > 0 THEN
-        DELETE FROM webhook_outbox o WHERE o.ctid = ANY (plain_rows);
-    END IF;
-    IF of_tenants > 0 THEN
-        DELETE FROM webhook_tenant_outbox o WHERE o.ctid = ANY (tenant_rows);
-    END IF;
+    DELETE FROM webhook_tenant_outbox o WHERE o.ctid = ANY (outbox_rows);
 
     IF num_nonnulls(VARIADIC payloads) > 0 THEN
         INSERT INTO webhook_payloads (event_id, key_id, sealed)
         SELECT * FROM (SELECT unnest(event_ids), unnest(key_ids), unnest(payloads)) AS i(id, key_id, sealed)
          WHERE i.sealed IS NOT NULL;
-
-        SELECT array_agg(i.id) FILTER (WHERE e.sealed_by IS NULL),
-               array_agg(CASE WHEN e.tenant IS NULL AND i.mac IS NOT NULL THEN e.idempotency_key END),
-               array_agg(CASE WHEN e.tenant IS NOT NULL AND i.mac IS NOT NULL THEN e.idempotency_key END),
-               array_agg(e.tenant)
-          INTO unmarked, plain_keys, tenant_keys, key_tenants
-          FROM (SELECT unnest(event_ids), unnest(macs)) AS i(id, mac)
-          LEFT JOIN LATERAL (SELECT e.sealed_by, e.tenant, e.idempotency_key
-                               FROM webhook_events e WHERE e.id = i.id OFFSET 0) e ON true;
     END IF;
-    IF unmarked IS NOT NULL THEN
-        UPDATE webhook_events e SET sealed_by = 'fan-out' WHERE e.id = ANY (unmarked);
+    IF num_nonnulls(VARIADIC macs) > 0 THEN
+        SELECT array_agg(CASE WHEN i.mac IS NOT NULL THEN e.idempotency_key END), array_agg(coalesce(e.tenant, ''))
+          INTO keys, key_tenants
+          FROM (SELECT unnest(event_ids), unnest(macs)) AS i(id, mac)
+          LEFT JOIN LATERAL (SELECT e.tenant, e.idempotency_key FROM webhook_events e WHERE e.id = i.id OFFSET 0) e ON true;
     END IF;
     -- The MAC lets a later publish detect a different payload under the same idempotency key. With a join on the key or
     -- a plain condition on the tenant, a plan that was made for an empty table could read all keys, or all of a tenant's.
-    IF num_nonnulls(VARIADIC plain_keys) > 0 THEN
+    IF num_nonnulls(VARIADIC keys) > 0 THEN
         UPDATE webhook_idempotency_keys k SET mac = i.mac
-          FROM (SELECT unnest(event_ids), unnest(macs), unnest(plain_keys)) AS i(id, mac, key)
-         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_idempotency_keys t WHERE t.key = i.key OFFSET 0) t
-         WHERE t.event_id = i.id AND k.ctid = t.ctid AND k.mac IS NULL;
-    END IF;
-    IF num_nonnulls(VARIADIC tenant_keys) > 0 THEN
-        UPDATE webhook_tenant_idempotency_keys k SET mac = i.mac
-          FROM (SELECT unnest(event_ids), unnest(macs), unnest(tenant_keys), unnest(key_tenants)) AS i(id, mac, key, tenant)
-         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_tenant_idempotency_keys t
+          FROM (SELECT unnest(event_ids), unnest(macs), unnest(keys), unnest(key_tenants)) AS i(id, mac, key, tenant)
+         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_idempotency_keys t
                               WHERE (t.key, t.tenant) >= (i.key, i.tenant) ORDER BY t.key, t.tenant LIMIT 1) t
          WHERE i.key IS NOT NULL AND t.event_id = i.id AND k.ctid = t.ctid AND k.mac IS NULL;
     END IF;
@@ -360,8 +291,6 @@ BEGIN
         SELECT * FROM unnest(filtered_events, filtered_subscriptions, conditions);
     END IF;
 END $$;
-REVOKE ALL ON FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) TO fencepost_worker;
 
 
 -- Returns the subscriptions that get each event, by the event types that they had when it was published.
@@ -371,7 +300,7 @@ CREATE FUNCTION webhook_recipients(event_ids uuid[]) RETURNS TABLE(place integer
 WITH
 events AS MATERIALIZED (
     -- An edit that is dated after now was made while the clock was fast. It is already in force.
-    SELECT i.place::integer, e.*, fencepost_now() AS now
+    SELECT i.place::integer, e.*, (SELECT fencepost_now()) AS now
       FROM unnest((SELECT event_ids)) WITH ORDINALITY AS i(id, place)
      CROSS JOIN LATERAL (SELECT e.event_type, e.tenant, e.only_subscription_id AS addressee, e.created_at, e.node
                            FROM webhook_events e WHERE e.id = i.id OFFSET 0) e
@@ -379,6 +308,12 @@ events AS MATERIALIZED (
 shared AS MATERIALIZED (
     SELECT * FROM webhook_shared_subscribers(ARRAY(SELECT e.event_type FROM events e WHERE e.tenant IS NOT NULL),
                                              ARRAY(SELECT e.event_type FROM events e WHERE e.tenant IS NULL))
+),
+-- The shared ones whose types have changed since the oldest event. A closed range, so that only their index looks cheap.
+retyped AS MATERIALIZED (
+    SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.types_since, s.former_types
+      FROM webhook_subscriptions s
+     WHERE (s.tenant <> '*') IS NOT TRUE AND s.types_since > (SELECT min(e.created_at) FROM events e) AND s.types_since < 'infinity'
 )
 SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'), s.max_attempts, s.ordered, s.filter
   FROM events e
@@ -388,23 +323,20 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
         WHERE s.event_type = e.event_type AND s.has_tenant = (e.tenant IS NOT NULL) AND e.addressee IS NULL
           AND (s.types_since > e.created_at AND s.types_since <= e.now) IS NOT TRUE
        UNION ALL
-       -- Those whose types have changed since. A closed range, and no condition on the tenant, so that only their index looks cheap.
        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
-         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.former_types
-                 FROM webhook_subscriptions s
-                WHERE s.types_since > e.created_at AND s.types_since <= e.now AND s.tenant_patterns IS NULL OFFSET 0) s
-        WHERE e.addressee IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
+         FROM retyped s
+        WHERE e.addressee IS NULL AND s.removed_at IS NULL AND s.types_since > e.created_at AND s.types_since <= e.now
           AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
        UNION ALL
        -- The tenant's own. A range and no other condition, so that no statistics make another path look cheaper than its index.
        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
          FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.former_types,
-                      s.types_since, s.tenant_patterns
+                      s.types_since, s.state, s.event_type_patterns
                  FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
         WHERE e.tenant IS NOT NULL AND e.addressee IS NULL AND s.removed_at IS NULL
           AND CASE WHEN s.types_since > e.created_at AND s.types_since <= e.now
                    THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
-                   ELSE e.event_type LIKE ANY (s.tenant_patterns) END
+                   ELSE s.state <> 'off' AND e.event_type LIKE ANY (s.event_type_patterns) END
        UNION ALL
        -- The one that the event is addressed to, whatever its types. A test has one attempt, and reaches it even if it is off.
        SELECT s.id, s.created_at, CASE WHEN fencepost_is_test(e.event_type) THEN 1 ELSE s.max_attempts END, s.ordered, s.tenant,
@@ -420,8 +352,6 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
             SELECT t.name FROM webhook_event_types t WHERE t.internal OR t.feature IS NOT NULL))
             THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END
 $$;
-REVOKE ALL ON FUNCTION webhook_recipients(event_ids uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_recipients(event_ids uuid[]) TO fencepost_worker;
 
 
 -- Returns the subscriptions to an event type that belong to no single tenant.
@@ -439,10 +369,10 @@ BEGIN
         RETURN QUERY
         SELECT k.event_type, true, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
           FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since, s.removed_at,
-                       s.event_type_patterns
+                       s.state, s.event_type_patterns
                   FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
           JOIN (SELECT DISTINCT unnest(types_with_tenant)) AS k(event_type) ON k.event_type LIKE ANY (s.event_type_patterns)
-         WHERE s.removed_at IS NULL AND fencepost_takes_type(s.event_type_patterns, k.event_type);
+         WHERE s.removed_at IS NULL AND s.state <> 'off' AND fencepost_takes_type(s.event_type_patterns, k.event_type);
     END IF;
     IF cardinality(types_without_tenant) > 0 THEN
         RETURN QUERY
@@ -452,17 +382,16 @@ BEGIN
          CROSS JOIN LATERAL (
                SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
                  FROM webhook_subscriptions s
-                WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')] OFFSET 0) s
+                WHERE (s.tenant <> '*' OR s.removed_at IS NOT NULL OR s.state = 'off') IS NOT TRUE
+                  AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')] OFFSET 0) s
         UNION
         SELECT k.event_type, false, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
           FROM webhook_subscriptions s
           JOIN kinds k ON k.event_type LIKE ANY (s.event_type_patterns)
-         WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
-           AND fencepost_takes_type(s.event_type_patterns, k.event_type);
+         WHERE (s.tenant <> '*' OR s.removed_at IS NOT NULL OR s.state = 'off') IS NOT TRUE
+           AND fencepost_has_wildcard(s.event_type_patterns) AND fencepost_takes_type(s.event_type_patterns, k.event_type);
     END IF;
 END $$;
-REVOKE ALL ON FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) TO fencepost_worker;
 
 
 -- Whether a subscription's patterns match an event type. Only patterns with their prefix match 'fencepost.' and 'fencepost.app.'.
@@ -509,18 +438,15 @@ ALTER TABLE ONLY webhook_filtered
     ADD CONSTRAINT webhook_filtered_pkey PRIMARY KEY (event_id, subscription_id);
 ALTER TABLE ONLY webhook_filtered
     ADD CONSTRAINT filtered_of_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_filtered TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_filtered TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_filtered AS
+CREATE VIEW @views@.webhook_filtered AS
  SELECT event_id,
     subscription_id,
     condition
    FROM webhook_filtered r
   WHERE (( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id)) AND ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
+           FROM @views@.webhook_subscriptions s
           WHERE (s.id = r.subscription_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_filtered TO fencepost_tenant;

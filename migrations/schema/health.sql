@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- One record of an endpoint's trouble, from its first failure. fencepost/health/incidents.py describes the columns.
 -- It is an incident once opened_at is set; otherwise it is deleted when the trouble has passed.
@@ -65,13 +66,9 @@ CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree 
 CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
 CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
-GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
-GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, before_streak, down_since, probed_at, probe_id, probes, rests_since, rests_until, edited_at, excused_at, whose)
-    ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_incidents AS
+CREATE VIEW @views@.webhook_incidents AS
  SELECT id,
     subscription_id,
     tenant,
@@ -126,7 +123,6 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     whose
    FROM webhook_incidents i
   WHERE ((tenant = fencepost_tenant()) AND ((began_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incidents TO fencepost_tenant;
 
 
 -- The incidents that have not recovered.
@@ -136,19 +132,16 @@ CREATE VIEW webhook_open_incidents AS
     began_at
    FROM webhook_incidents
   WHERE ((closed_at IS NULL) AND (opened_at IS NOT NULL) AND (recovered_at IS NULL));
-GRANT SELECT ON TABLE webhook_open_incidents TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_open_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_open_incidents AS
+CREATE VIEW @views@.webhook_open_incidents AS
  SELECT id,
     subscription_id,
     began_at
    FROM webhook_open_incidents o
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_incidents i
+           FROM @views@.webhook_incidents i
           WHERE (i.id = o.id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_open_incidents TO fencepost_tenant;
 
 
 -- What has happened to an incident: who was told, pauses, recoveries, relapses and discards.
@@ -164,11 +157,9 @@ ALTER TABLE ONLY webhook_incident_steps
     ADD CONSTRAINT webhook_incident_steps_pkey PRIMARY KEY (incident_id, at, kind);
 ALTER TABLE ONLY webhook_incident_steps
     ADD CONSTRAINT step_of_incident FOREIGN KEY (incident_id) REFERENCES webhook_incidents(id) ON DELETE CASCADE;
-GRANT SELECT ON TABLE webhook_incident_steps TO fencepost_dashboard;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_incident_steps TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_incident_steps AS
+CREATE VIEW @views@.webhook_incident_steps AS
  SELECT incident_id,
     at,
     kind,
@@ -180,9 +171,8 @@ CREATE VIEW public_fencepost_tenant.webhook_incident_steps AS
     is_by_customer
    FROM webhook_incident_steps s
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_incidents i
+           FROM @views@.webhook_incidents i
           WHERE (i.id = s.incident_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incident_steps TO fencepost_tenant;
 
 
 -- The ways by which requests leave, and whether each works. fencepost/health/routes.py describes the columns.
@@ -197,10 +187,6 @@ CREATE TABLE webhook_routes (
 WITH (fillfactor='10');
 ALTER TABLE ONLY webhook_routes
     ADD CONSTRAINT webhook_routes_pkey PRIMARY KEY (name);
-GRANT SELECT ON TABLE webhook_routes TO fencepost_dashboard;
-GRANT SELECT,INSERT ON TABLE webhook_routes TO fencepost_worker;
-GRANT UPDATE (answered_at, connected_at, failing_since, failed_at, recovered_at)
-    ON TABLE webhook_routes TO fencepost_worker;
 
 
 -- How far the trail has been read for incidents.
@@ -214,10 +200,6 @@ CREATE TABLE webhook_incident_progress (
 WITH (fillfactor='10');
 ALTER TABLE ONLY webhook_incident_progress
     ADD CONSTRAINT webhook_incident_progress_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_incident_progress TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_incident_progress TO fencepost_worker;
-GRANT UPDATE (upto, pending, begun_at)
-    ON TABLE webhook_incident_progress TO fencepost_worker;
 
 
 -- Why workers give a subscription's deliveries back. A row counts until its example delivery moves on.
@@ -233,13 +215,9 @@ CREATE TABLE webhook_releases (
 );
 ALTER TABLE ONLY webhook_releases
     ADD CONSTRAINT webhook_releases_pkey PRIMARY KEY (subscription_id, reason);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_releases TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_releases TO fencepost_dashboard;
-GRANT UPDATE (message, example_id, seq, due_at, since, noted_at)
-    ON TABLE webhook_releases TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_releases AS
+CREATE VIEW @views@.webhook_releases AS
  SELECT subscription_id,
     reason,
     NULL::text AS message,
@@ -250,9 +228,8 @@ CREATE VIEW public_fencepost_tenant.webhook_releases AS
     noted_at
    FROM webhook_releases h
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_deliveries d
+           FROM @views@.webhook_deliveries d
           WHERE (d.id = h.example_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_releases TO fencepost_tenant;
 
 
 -- Deliveries that wait for a key. A row counts while its seq is the delivery's.
@@ -265,13 +242,9 @@ CREATE TABLE webhook_keyless_deliveries (
 );
 ALTER TABLE ONLY webhook_keyless_deliveries
     ADD CONSTRAINT webhook_keyless_deliveries_pkey PRIMARY KEY (delivery_id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_keyless_deliveries TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_keyless_deliveries TO fencepost_dashboard;
-GRANT UPDATE (seq, why, since, noted_at)
-    ON TABLE webhook_keyless_deliveries TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_keyless_deliveries AS
+CREATE VIEW @views@.webhook_keyless_deliveries AS
  SELECT delivery_id,
     seq,
     why,
@@ -279,7 +252,6 @@ CREATE VIEW public_fencepost_tenant.webhook_keyless_deliveries AS
     noted_at
    FROM webhook_keyless_deliveries
   WHERE false;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_keyless_deliveries TO fencepost_tenant;
 
 
 -- Which workers have slowed down for a subscription. Only pages read it; workers decide from memory.
@@ -298,9 +270,6 @@ ALTER TABLE ONLY webhook_slowdowns
 CREATE INDEX webhook_slowdowns_of_worker ON webhook_slowdowns USING btree (worker_id);
 ALTER TABLE ONLY webhook_slowdowns
     ADD CONSTRAINT slowdown_has_worker FOREIGN KEY (worker_id) REFERENCES webhook_workers(worker_id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_slowdowns TO fencepost_worker;
-GRANT UPDATE (since, share, error, status, has_retry_after, noted_at)
-    ON TABLE webhook_slowdowns TO fencepost_worker;
 
 
 -- Those of workers that have not stopped.
@@ -316,11 +285,9 @@ CREATE VIEW webhook_reported_slowdowns AS
    FROM (webhook_slowdowns r
      JOIN webhook_workers w USING (worker_id))
   WHERE (w.state <> 'stopped'::text);
-GRANT SELECT ON TABLE webhook_reported_slowdowns TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_reported_slowdowns TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_reported_slowdowns AS
+CREATE VIEW @views@.webhook_reported_slowdowns AS
  SELECT r.subscription_id,
     GREATEST(r.since, s.tenant_since) AS since,
     r.share,
@@ -330,8 +297,7 @@ CREATE VIEW public_fencepost_tenant.webhook_reported_slowdowns AS
     r.noted_at,
     r.beat_at
    FROM (webhook_reported_slowdowns r
-     JOIN public_fencepost_tenant.webhook_subscriptions s ON ((s.id = r.subscription_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reported_slowdowns TO fencepost_tenant;
+     JOIN @views@.webhook_subscriptions s ON ((s.id = r.subscription_id)));
 
 
 -- Each subscription's next live delivery and next crash suspect, apart from tests.
@@ -350,11 +316,9 @@ CREATE VIEW webhook_queue_heads AS
           WHERE ((d_1.worker_id IS NULL) AND (d_1.next_attempt_at IS NOT NULL) AND (d_1.subscription_id = s.id) AND (d_1.lane = l.lane) AND (NOT fencepost_is_test(d_1.event_type)))
           ORDER BY d_1.next_attempt_at
          LIMIT 1) d);
-GRANT SELECT ON TABLE webhook_queue_heads TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_queue_heads TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_queue_heads AS
+CREATE VIEW @views@.webhook_queue_heads AS
  SELECT subscription_id,
     lane,
     id,
@@ -362,9 +326,8 @@ CREATE VIEW public_fencepost_tenant.webhook_queue_heads AS
     updated_at
    FROM webhook_queue_heads h
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_deliveries d
+           FROM @views@.webhook_deliveries d
           WHERE (d.id = h.id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_queue_heads TO fencepost_tenant;
 
 
 -- Why no worker can send, if none can.
@@ -378,42 +341,12 @@ CREATE VIEW webhook_obstacles AS
    FROM webhook_workers w
   WHERE ((state <> 'stopped'::text) AND (beat_at > (fencepost_now() - '00:00:30'::interval)))
  HAVING (count(*) = count(trouble));
-GRANT SELECT ON TABLE webhook_obstacles TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_obstacles TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_obstacles AS
+CREATE VIEW @views@.webhook_obstacles AS
  SELECT reason,
     NULL::text AS message
    FROM webhook_obstacles;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_obstacles TO fencepost_tenant;
-
-
--- webhook_refused_rows under a name that tenants can read too.
-CREATE VIEW webhook_set_aside AS
- SELECT step,
-    id,
-    since,
-    refused_at,
-    error
-   FROM webhook_refused_rows;
-GRANT SELECT ON TABLE webhook_set_aside TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_set_aside TO fencepost_dashboard;
-
--- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_set_aside AS
- SELECT step,
-    id,
-    since,
-    refused_at,
-    ''::text AS error
-   FROM webhook_set_aside r
-  WHERE (( SELECT true
-           FROM public_fencepost_tenant.webhook_deliveries d
-          WHERE (d.id = r.id)) OR ( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_set_aside TO fencepost_tenant;
 
 
 -- One row for each problem, from its first sighting. It opens if the problem lasts.
@@ -432,13 +365,9 @@ CREATE TABLE webhook_alerts (
 ALTER TABLE ONLY webhook_alerts
     ADD CONSTRAINT webhook_alerts_pkey PRIMARY KEY (id);
 CREATE UNIQUE INDEX webhook_alerts_once ON webhook_alerts USING btree (kind, subscription_id) WHERE (closed_at IS NULL);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_alerts TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_alerts TO fencepost_dashboard;
-GRANT UPDATE (value, note, seen_at, opened_at, closed_at, closed_because)
-    ON TABLE webhook_alerts TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_alerts AS
+CREATE VIEW @views@.webhook_alerts AS
  SELECT r.id,
     r.kind,
     r.subscription_id,
@@ -453,8 +382,7 @@ CREATE VIEW public_fencepost_tenant.webhook_alerts AS
         END AS note,
     r.closed_because
    FROM (webhook_alerts r
-     JOIN public_fencepost_tenant.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.since >= s.tenant_since)))));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_alerts TO fencepost_tenant;
+     JOIN @views@.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.since >= s.tenant_since)))));
 
 
 -- When a worker last evaluated the alerts.
@@ -465,9 +393,6 @@ CREATE TABLE webhook_alerts_evaluated (
 );
 ALTER TABLE ONLY webhook_alerts_evaluated
     ADD CONSTRAINT webhook_alerts_evaluated_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_alerts_evaluated TO fencepost_worker;
-GRANT UPDATE (at)
-    ON TABLE webhook_alerts_evaluated TO fencepost_worker;
 
 
 -- E-mail to a tenant's contact or, without a tenant, to an operator. It waits while next_attempt_at is set.
@@ -489,20 +414,14 @@ CREATE INDEX webhook_mail_due ON webhook_mail USING btree (next_attempt_at) WHER
 CREATE INDEX webhook_mail_due_for_operators ON webhook_mail USING btree (is_test DESC, next_attempt_at) WHERE ((tenant IS NULL) AND (next_attempt_at IS NOT NULL));
 CREATE INDEX webhook_mail_of_tenant ON webhook_mail USING btree (tenant, created_at);
 CREATE INDEX webhook_mail_unsent ON webhook_mail USING btree (COALESCE(tenant, ''::text), recipient, created_at) WHERE ((sent_at IS NULL) AND (NOT is_test));
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_mail TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_mail TO fencepost_dashboard;
-GRANT INSERT (recipient, items, next_attempt_at, is_test)
-    ON TABLE webhook_mail TO fencepost_dashboard;
-GRANT UPDATE (items, attempts, next_attempt_at, last_error, sent_at)
-    ON TABLE webhook_mail TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_mail AS
+CREATE VIEW @views@.webhook_mail AS
  SELECT id,
     tenant,
         CASE
             WHEN (recipient = ANY (( SELECT t.contacts
-               FROM public_fencepost_tenant.webhook_tenants t)::text[])) THEN recipient
+               FROM @views@.webhook_tenants t)::text[])) THEN recipient
             ELSE 'people of your team'::text
         END AS recipient,
     items,
@@ -516,7 +435,6 @@ CREATE VIEW public_fencepost_tenant.webhook_mail AS
         END AS last_error
    FROM webhook_mail m
   WHERE ((tenant = fencepost_tenant()) AND ((created_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_mail TO fencepost_tenant;
 
 
 -- How far each tenant's dead letters were checked for e-mail, and when, if that check found some.
@@ -527,9 +445,6 @@ CREATE TABLE webhook_dead_letter_mail (
 );
 ALTER TABLE ONLY webhook_dead_letter_mail
     ADD CONSTRAINT webhook_dead_letter_mail_pkey PRIMARY KEY (tenant);
-GRANT SELECT,INSERT ON TABLE webhook_dead_letter_mail TO fencepost_worker;
-GRANT UPDATE (checked_until, mailed_at)
-    ON TABLE webhook_dead_letter_mail TO fencepost_worker;
 
 
 -- The pauses and certificates that customers have been told of, so that each is told once.
@@ -540,4 +455,3 @@ CREATE TABLE webhook_notices (
 );
 ALTER TABLE ONLY webhook_notices
     ADD CONSTRAINT webhook_notices_pkey PRIMARY KEY (subscription_id, kind);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_notices TO fencepost_worker;

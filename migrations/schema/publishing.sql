@@ -1,95 +1,62 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- Publishes bytes in the caller's transaction. For producers in any language.
 CREATE FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$ SELECT webhook_publish(event_type::text, payload, content_type, idempotency_key::text, tenant::text, refs, subscription) $$;
 CREATE FUNCTION webhook_publish(event_type character, payload bytea, content_type text DEFAULT 'application/json'::text, idempotency_key text DEFAULT NULL::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$ SELECT webhook_publish(event_type::text, payload, content_type, idempotency_key, tenant::text, refs, subscription) $$;
 CREATE FUNCTION webhook_publish(event_type text, payload bytea, content_type text DEFAULT 'application/json'::text, idempotency_key text DEFAULT NULL::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     -- A tenant read from the caller's column brings that column's collation, which would conflict with ours.
-    RETURN (fencepost_take_in_event(
-        event_type, content_type, idempotency_key, tenant COLLATE "default", subscription, payload, refs)).event_id;
+    RETURN fencepost_publish_clear(event_type, content_type, idempotency_key, tenant COLLATE "default", subscription, payload, refs, false);
 END $$;
 COMMENT ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) IS 'Publish an event in this transaction: commit and it exists, roll back and it never did.';
-REVOKE ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-REVOKE ALL ON FUNCTION webhook_publish(event_type character, payload bytea, content_type text, idempotency_key text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, content_type text, idempotency_key text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, content_type text, idempotency_key text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-REVOKE ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
 
 
 -- Publishes JSON in the caller's transaction. The overloads convert their arguments.
 CREATE FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$ SELECT webhook_publish_json(event_type::text, payload::jsonb, idempotency_key, content_type, tenant, refs, subscription) $$;
 CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$ SELECT webhook_publish_json(event_type::text, payload, idempotency_key::text, content_type, tenant::text, refs, subscription) $$;
 CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$ SELECT webhook_publish_json(event_type::text, payload, idempotency_key, content_type, tenant::text, refs, subscription) $$;
 CREATE FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $_$
 DECLARE
     json_text text;
 BEGIN
-    -- A string that holds a JSON object, array or quoted string is sent as that JSON, as publish() sends it.
-    IF jsonb_typeof(payload) = 'string' AND payload #>> '{}' ~ E'^[\\uFEFF \\t\\r\\n]*[[{"]' THEN
-        json_text := payload #>> '{}';
-        -- This block writes nothing, so its subtransaction gets no id. (IS JSON needs PostgreSQL 16.)
-        BEGIN
-            -- A byte order mark, NaN and too deep a nesting count as JSON here, so that they are refused below.
-            PERFORM regexp_replace(regexp_replace(json_text, E'^\\uFEFF', ''), 'NaN|Infinity', '0', 'g')::json;
-        EXCEPTION
-            WHEN statement_too_complex THEN
-                NULL;
-            WHEN data_exception THEN
-                json_text := NULL;
-        END;
+    IF jsonb_typeof(payload) = 'string' THEN
+        json_text := fencepost_json_in_string(payload #>> '{}');
     END IF;
     -- The text of a jsonb value is JSON. Only its depth or a charset could be refused.
-    RETURN (fencepost_take_in_event(
+    RETURN fencepost_publish_clear(
         event_type, content_type, idempotency_key, tenant COLLATE "default", subscription,
         convert_to(coalesce(json_text, payload::text), 'UTF8'), refs,
-        is_valid_json => json_text IS NULL AND content_type COLLATE "C" = 'application/json'
-            AND NOT payload @? 'strict $.**{64}')).event_id;
+        json_text IS NULL AND content_type COLLATE "C" = 'application/json' AND NOT payload @? 'strict $.**{64}');
 END $_$;
 COMMENT ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) IS 'Publish a JSON value as an event in this transaction.';
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
 
 
 -- Publishes an event that the Python library has encrypted. A repeated idempotency key is reported, so the transaction survives.
 CREATE FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) RETURNS TABLE(first_event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea)
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     refused text;
@@ -103,90 +70,117 @@ BEGIN
     END IF;
     RETURN NEXT;
 END $$;
-REVOKE ALL ON FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) TO fencepost_dashboard;
 
 
 -- The same with a tenant, a subscription and references.
 CREATE FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) RETURNS TABLE(place bigint, first_event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
-    taken record;
+    max_bytes integer;
+    bound text;
+    fault text;
+    earlier record;
 BEGIN
-    taken := fencepost_take_in_event(
-        event_type, content_type, idempotency_key, tenant COLLATE "default", subscription, sealed, is_sealed => true,
-        new_id => event_id, payload_bytes => payload_bytes, key_id => key_id, mac => mac, at_node => node,
-        sealed_refs => refs);
-    place := 1;
-    first_event_id := taken.event_id;
-    first_mac := taken.first_mac;
-    refusal := taken.refusal;
-    is_duplicate := taken.is_duplicate IS TRUE;
-    is_alike := coalesce(taken.is_alike, refusal IS NULL);
+    SELECT s.max_payload_bytes INTO max_bytes FROM webhook_publish_settings s;
+    place := bigint '1';
+    is_duplicate := false;
+    IF NOT (event_id IS NOT NULL AND subscription IS NULL
+            AND fencepost_is_usual(event_type, content_type, idempotency_key, payload_bytes, max_bytes, tenant COLLATE "default", node)
+            AND fencepost_sealing_fault(payload_bytes, key_id, sealed) IS NULL
+            AND (refs IS NULL OR fencepost_sealed_refs_fault(refs) IS NULL)) THEN
+        fault := coalesce(CASE WHEN event_id IS NULL THEN 'event_id must not be null' END,
+                          fencepost_event_fault(event_type, content_type, idempotency_key, payload_bytes, max_bytes, false),
+                          fencepost_sealing_fault(payload_bytes, key_id, sealed),
+                          fencepost_node_fault(node),
+                          fencepost_sealed_refs_fault(refs));
+        IF fault IS NOT NULL THEN
+            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
+        END IF;
+        -- A refusal or a conflict is returned to the library, whose caller's transaction survives it.
+        bound := nullif(current_setting('fencepost.tenant', true), '');
+        tenant := coalesce(tenant, bound);
+        refusal := fencepost_address_fault(tenant COLLATE "default", subscription, bound);
+        IF refusal IS NOT NULL THEN
+            is_alike := false;
+            RETURN NEXT;
+            RETURN;
+        END IF;
+    END IF;
+
+    IF idempotency_key IS NOT NULL THEN
+        earlier := fencepost_take_key(idempotency_key, tenant COLLATE "default", event_id, mac);
+        IF earlier.first_id <> event_id THEN
+            RETURN QUERY SELECT place, earlier.first_id, true,
+                                fencepost_is_alike(earlier.first_id, event_type, content_type, payload_bytes, subscription),
+                                earlier.first_mac, refusal;
+            RETURN;
+        END IF;
+    END IF;
+    first_event_id := fencepost_insert_events(
+        node, fencepost_now(), event_id, event_type, content_type, payload_bytes, idempotency_key, tenant, subscription, sealed,
+        key_id => key_id, sealed_refs => refs);
+    is_alike := true;
     RETURN NEXT;
 END $$;
-REVOKE ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) TO fencepost_dashboard;
 
 
 -- Publishes a batch of encrypted events, all or none.
 CREATE FUNCTION webhook_publish_sealed_many(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text) RETURNS TABLE(first_event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea)
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
+DECLARE
+    refused text;
 BEGIN
-    RETURN QUERY
-    SELECT t.event_id, t.is_duplicate, t.is_alike, t.first_mac
-      FROM fencepost_take_in(
-               event_ids, event_types, content_types, idempotency_keys, payload_bytes,
-               '{}', key_ids, sealed, macs, node) AS t
-     ORDER BY t.place;
-END
-$$;
-REVOKE ALL ON FUNCTION webhook_publish_sealed_many(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_sealed_many(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_sealed_many(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text) TO fencepost_dashboard;
+    FOR first_event_id, is_duplicate, is_alike, first_mac, refused IN
+        SELECT t.first_event_id, t.is_duplicate, t.is_alike, t.first_mac, t.refusal
+          FROM webhook_publish_sealed_many_for(
+                   event_ids, event_types, content_types, idempotency_keys, payload_bytes, key_ids, sealed, macs, node,
+                   array_fill(NULL::text, ARRAY[coalesce(cardinality(event_ids), 0)]), NULL, NULL) t
+    LOOP
+        IF refused IS NOT NULL THEN
+            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refused;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
 
 
 -- The same with a tenant, a subscription and references for each.
 CREATE FUNCTION webhook_publish_sealed_many_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text, tenants text[], refs bytea[], subscriptions uuid[]) RETURNS TABLE(place bigint, first_event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
+DECLARE
+    total CONSTANT integer := greatest(cardinality(event_ids), cardinality(event_types), cardinality(content_types),
+                                       cardinality(idempotency_keys), cardinality(payload_bytes), cardinality(key_ids),
+                                       cardinality(sealed), 0);
 BEGIN
     RETURN QUERY
-    SELECT * FROM fencepost_take_in_for(
-        event_ids, event_types, content_types, idempotency_keys, payload_bytes, '{}', key_ids, sealed, macs, node,
-        tenants COLLATE "default", subscriptions, '{}', refs) t
-     ORDER BY t.place;
-END
-$$;
-REVOKE ALL ON FUNCTION webhook_publish_sealed_many_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text, tenants text[], refs bytea[], subscriptions uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_sealed_many_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text, tenants text[], refs bytea[], subscriptions uuid[]) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_sealed_many_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text, tenants text[], refs bytea[], subscriptions uuid[]) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_publish_sealed_many_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text, tenants text[], refs bytea[], subscriptions uuid[]) TO fencepost_tenant;
+    SELECT * FROM fencepost_publish_batch(
+        event_ids, event_types, content_types, idempotency_keys, payload_bytes, key_ids, sealed, macs, node,
+        tenants COLLATE "default", refs, subscriptions, ARRAY(SELECT generate_series(1, total)));
+END $$;
 
 
 -- Publishes the events of unrelated HTTP calls in one commit. Skips any that is not simply new, and never waits for a lock.
 CREATE FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) RETURNS record
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET lock_timeout TO '20ms'
     SET plan_cache_mode TO 'force_generic_plan'
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
+    refusals text[];
     most_bytes integer;
     is_served boolean;
     checked uuid;
     checked_tenant text;
     is_allowed boolean;
-    plain integer[];   -- those that version 0.2 fans out correctly
-    others integer[];
+    ignored uuid;
 BEGIN
     places := '{}';
     SELECT concat((SELECT v.version FROM webhook_catalogue_version v),
@@ -197,355 +191,296 @@ BEGIN
         RETURN;
     END IF;
 
+    IF num_nonnulls(VARIADIC tenants) > 0 THEN
+        refusals := fencepost_address_faults(tenants, NULL, NULL);
+    END IF;
     -- A loop of small statements, because starting a large one costs more than a lone call's work.
     FOR n IN 1 .. cardinality(event_ids) LOOP
         IF token_ids[n] IS DISTINCT FROM checked THEN
             checked := token_ids[n];
             SELECT k.revoked_at IS NULL AND coalesce(k.expires_at > moment, true), k.tenant INTO is_allowed, checked_tenant
               FROM webhook_api_tokens k WHERE k.id = checked;
-            IF NOT FOUND THEN
-                SELECT k.revoked_at IS NULL AND coalesce(k.expires_at > moment, true), k.tenant INTO is_allowed, checked_tenant
-                  FROM webhook_tenant_tokens k WHERE k.id = checked;
-            END IF;
         END IF;
         CONTINUE WHEN is_allowed IS NOT TRUE
                    OR checked_tenant IS NOT NULL AND tenants[n] IS DISTINCT FROM checked_tenant
+                   OR refusals[n] IS NOT NULL
                    OR sizes[n] > most_bytes
                    OR content_types[n] ~ '[^ -~]';   -- it becomes a header
-        IF tenants[n] IS NOT NULL THEN
-            CONTINUE WHEN fencepost_address_fault(tenants[n], NULL, NULL) IS NOT NULL;
-        END IF;
         IF idempotency_keys[n] IS NOT NULL THEN
-            IF tenants[n] IS NULL THEN
-                INSERT INTO webhook_idempotency_keys (key, event_id, mac)
-                VALUES (idempotency_keys[n], event_ids[n], macs[n]) ON CONFLICT DO NOTHING;
-            ELSE
-                INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac)
-                VALUES (idempotency_keys[n], tenants[n], event_ids[n], macs[n]) ON CONFLICT DO NOTHING;
-            END IF;
-            CONTINUE WHEN NOT FOUND;
+            CONTINUE WHEN (fencepost_take_key(idempotency_keys[n], tenants[n], event_ids[n], macs[n])).first_id IS NOT NULL;
         END IF;
         places := places || n;
-        IF tenants[n] IS NULL AND refs[n] IS NULL THEN
-            plain := plain || n;
-        ELSE
-            others := others || n;
-        END IF;
     END LOOP;
-
-    INSERT INTO webhook_events
-           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant,
-            traceparent, tracestate, created_at)
-    SELECT event_ids[n], event_types[n], content_types[n], sizes[n], idempotency_keys[n], at_node, 'producer', tenants[n],
-           left(traceparents[n], 55), nullif(split_part(traceparents[n], E'\n', 2), ''), moment
-      FROM unnest(places) n;
-    INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT event_ids[n], key_ids[n], payloads[n] FROM unnest(places) n;
-    IF num_nonnulls(VARIADIC refs) > 0 THEN
-        INSERT INTO webhook_references (event_id, sealed) SELECT event_ids[n], refs[n] FROM unnest(others) n WHERE refs[n] IS NOT NULL;
-    END IF;
-    IF plain IS NOT NULL THEN
-        INSERT INTO webhook_outbox (event_id, created_at) SELECT event_ids[n], moment FROM unnest(plain) n;
-    END IF;
-    IF others IS NOT NULL THEN
-        INSERT INTO webhook_tenant_outbox (event_id, tenant, created_at) SELECT event_ids[n], tenants[n], moment FROM unnest(others) n;
-    END IF;
+    -- PERFORM would start a statement.
+    ignored := fencepost_insert_events(
+        at_node, moment, places => places, event_ids => event_ids, event_types => event_types, content_types => content_types,
+        sizes => sizes::integer[], key_ids => key_ids, payloads => payloads, idempotency_keys => idempotency_keys,
+        tenants => tenants, refs => refs, traces => traceparents);
 END
 $$;
-REVOKE ALL ON FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node text, token_ids uuid[], event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], sizes bigint[], key_ids text[], payloads bytea[], macs bytea[], tenants text[], refs bytea[], traceparents text[], OUT stamp text, OUT places integer[]) TO fencepost_dashboard;
 
 
 -- Publishes a test event for one subscription, whatever its event types.
 CREATE FUNCTION webhook_publish_test(event_id uuid, event_type text, content_type text, payload_bytes integer, key_id text, sealed bytea, node text, subscription_id uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    IF subscription_id IS NULL THEN
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
-            MESSAGE = 'subscription_id must not be null';
-    END IF;
-    RETURN (SELECT t.event_id
-              FROM fencepost_take_in(
-                       ARRAY[event_id], ARRAY[event_type], ARRAY[content_type], '{}',
-                       ARRAY[payload_bytes], '{}', ARRAY[key_id], ARRAY[sealed], '{}', node,
-                       subscription_id) AS t);
-END
-$$;
-REVOKE ALL ON FUNCTION webhook_publish_test(event_id uuid, event_type text, content_type text, payload_bytes integer, key_id text, sealed bytea, node text, subscription_id uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_test(event_id uuid, event_type text, content_type text, payload_bytes integer, key_id text, sealed bytea, node text, subscription_id uuid) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_publish_test(event_id uuid, event_type text, content_type text, payload_bytes integer, key_id text, sealed bytea, node text, subscription_id uuid) TO fencepost_tenant;
-
-
--- Lets a worker publish Fencepost's own events, such as alerts, and no others.
-CREATE FUNCTION webhook_publish_own(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], at_node text) RETURNS void
-    LANGUAGE sql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-    WITH
-    i AS MATERIALIZED (
-        SELECT i.*, fencepost_now() AS now
-          FROM unnest(event_ids, event_types, payload_bytes, key_ids, sealed) AS i(id, event_type, bytes, key_id, sealed)
-         WHERE i.event_type LIKE 'fencepost.%'
-    ),
-    events AS (
-        INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at)
-        SELECT i.id, i.event_type, 'application/json', i.bytes, at_node, 'producer', i.now FROM i
-    ),
-    payloads AS (INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT i.id, i.key_id, i.sealed FROM i)
-    INSERT INTO webhook_outbox (event_id, created_at) SELECT i.id, i.now FROM i ORDER BY i.id
-    $$;
-REVOKE ALL ON FUNCTION webhook_publish_own(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], at_node text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_own(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], at_node text) TO fencepost_worker;
-
-
--- The same for notices, each of which goes to one subscription of a tenant.
-CREATE FUNCTION webhook_publish_notices(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], subscriptions uuid[], at_node text) RETURNS void
-    LANGUAGE sql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-    WITH
-    i AS MATERIALIZED (
-        SELECT i.*, s.tenant, fencepost_now() AS now
-          FROM unnest(event_ids, event_types, payload_bytes, key_ids, sealed, subscriptions)
-               AS i(id, event_type, bytes, key_id, sealed, subscription)
-          JOIN webhook_subscriptions s ON s.id = i.subscription AND s.tenant <> '*' AND s.removed_at IS NULL
-         WHERE i.event_type LIKE 'fencepost.endpoint.%'
-    ),
-    events AS (
-        INSERT INTO webhook_events
-               (id, event_type, content_type, payload_bytes, node, sealed_by, only_subscription_id, tenant, created_at)
-        SELECT i.id, i.event_type, 'application/json', i.bytes, at_node, 'producer', i.subscription, i.tenant, i.now FROM i
-    ),
-    payloads AS (INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT i.id, i.key_id, i.sealed FROM i)
-    INSERT INTO webhook_tenant_outbox (event_id, tenant, created_at) SELECT i.id, i.tenant, i.now FROM i ORDER BY i.id
-    $$;
-REVOKE ALL ON FUNCTION webhook_publish_notices(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], subscriptions uuid[], at_node text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_notices(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], subscriptions uuid[], at_node text) TO fencepost_worker;
-
-
--- Calls fencepost_take_in_for on behalf of the functions that take no tenant.
-CREATE FUNCTION fencepost_take_in(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, only_for uuid DEFAULT NULL::uuid) RETURNS TABLE(place bigint, event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea)
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
-    size CONSTANT integer[] := ARRAY[coalesce(cardinality(event_ids), 0)];
-    for_tenant text := nullif(current_setting('fencepost.tenant', true), '');
-    refused text;
-BEGIN
-    IF only_for IS NOT NULL AND for_tenant IS NULL THEN
-        SELECT nullif(s.tenant, '*') INTO for_tenant FROM webhook_subscriptions s WHERE s.id = only_for;
-    END IF;
-    FOR place, event_id, is_duplicate, is_alike, first_mac, refused IN
-        SELECT * FROM fencepost_take_in_for(
-            event_ids, event_types, content_types, idempotency_keys, payload_bytes, clear, key_ids, sealed, macs, at_node,
-            array_fill(for_tenant, size), array_fill(only_for, size), '{}', '{}', only_for IS NOT NULL)
-    LOOP
-        IF refused IS NOT NULL THEN
-            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refused;
-        END IF;
-        RETURN NEXT;
-    END LOOP;
-END
-$$;
-REVOKE ALL ON FUNCTION fencepost_take_in(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, only_for uuid) FROM PUBLIC;
-
-
--- Checks an event, and writes it with its payload, idempotency key, references and outbox row.
-CREATE FUNCTION fencepost_take_in_event(event_type text, content_type text, idempotency_key text, tenant text, subscription uuid, payload bytea, clear_refs jsonb DEFAULT NULL::jsonb, is_valid_json boolean DEFAULT false, is_sealed boolean DEFAULT false, new_id uuid DEFAULT NULL::uuid, payload_bytes integer DEFAULT NULL::integer, key_id text DEFAULT NULL::text, mac bytea DEFAULT NULL::bytea, at_node text DEFAULT NULL::text, sealed_refs bytea DEFAULT NULL::bytea, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) RETURNS record
-    LANGUAGE plpgsql
-    AS $$
-#variable_conflict use_variable
-DECLARE
-    moment CONSTANT timestamptz := fencepost_now();
     bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
-    must_be_sealed boolean;
-    max_bytes integer;
-    sealer text;
-    fault text;
-    earlier record;
-    digest bytea;
+    max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
+    for_tenant CONSTANT text := coalesce(bound, (SELECT nullif(s.tenant, '*') FROM webhook_subscriptions s WHERE s.id = subscription_id));
+    fault CONSTANT text := coalesce(
+        CASE WHEN subscription_id IS NULL THEN 'subscription_id must not be null'
+             WHEN event_id IS NULL THEN 'event_id must not be null' END,
+        fencepost_event_fault(event_type, content_type, NULL, payload_bytes, max_bytes, true),
+        fencepost_sealing_fault(payload_bytes, key_id, sealed),
+        fencepost_node_fault(node),
+        CASE WHEN for_tenant IS NOT NULL THEN fencepost_address_fault(for_tenant, subscription_id, bound) END);
 BEGIN
-    -- Naming the fan-out here saves it an update.
-    SELECT s.require_sealed, s.max_payload_bytes, CASE WHEN s.compress THEN 'fan-out' END
-      INTO must_be_sealed, max_bytes, sealer FROM webhook_publish_settings s;
-    IF is_sealed THEN
-        sealer := 'producer';
-        fault := coalesce(
-            CASE WHEN new_id IS NULL THEN 'event_id must not be null' END,
-            fencepost_event_fault(event_type, content_type, idempotency_key, payload_bytes, max_bytes, false),
-            fencepost_sealing_fault(payload_bytes, key_id, payload),
-            fencepost_node_fault(at_node),
-            CASE WHEN sealed_refs IS NOT NULL THEN fencepost_sealed_refs_fault(sealed_refs) END);
-    ELSIF must_be_sealed THEN
-        RAISE EXCEPTION USING ERRCODE = 'insufficient_privilege',
-            MESSAGE = 'only sealed payloads are accepted here (FENCEPOST_REQUIRE_SEALED)',
-            HINT = 'Publish with fencepost.publish() or POST /api/v1/events, which seal first.';
-    ELSE
-        new_id := fencepost_uuid7(moment);
-        payload_bytes := octet_length(payload);
-        at_node := concat(coalesce(nullif(current_setting('application_name'), ''), 'sql'),
-                          '@', coalesce(host(inet_client_addr()), 'local'));
-        clear_refs := CASE WHEN clear_refs IS NOT NULL THEN fencepost_checked_refs(clear_refs) END;
-        fault := coalesce(
-            fencepost_event_fault(event_type, content_type, idempotency_key, payload_bytes, max_bytes, false),
-            CASE WHEN is_valid_json IS NOT TRUE THEN fencepost_json_fault(payload, content_type) END,
-            fencepost_node_fault(at_node));
-    END IF;
     IF fault IS NOT NULL THEN
         RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
     END IF;
+    RETURN fencepost_insert_events(
+        node, fencepost_now(), event_id, event_type, content_type, payload_bytes,
+        tenant => for_tenant, subscription => subscription_id, payload => sealed, key_id => key_id);
+END $$;
 
-    -- A refusal or a conflict is returned to the library, whose caller's transaction survives it.
-    tenant := coalesce(tenant, bound);
-    refusal := fencepost_address_fault(tenant, subscription, bound);
-    IF refusal IS NOT NULL THEN
-        IF is_sealed THEN
-            RETURN;
+
+-- Lets a worker publish Fencepost's own events, such as alerts, and no others. A notice may name one subscription of a tenant.
+CREATE FUNCTION webhook_publish_own(event_ids uuid[], event_types text[], payload_bytes integer[], key_ids text[], sealed bytea[], subscriptions uuid[], at_node text) RETURNS void
+    LANGUAGE sql SECURITY DEFINER
+    SET search_path TO @schema@, pg_temp
+    AS $$
+SELECT fencepost_insert_events(
+           at_node, fencepost_now(), places => coalesce(array_agg(i.n::integer ORDER BY i.id) FILTER (WHERE a.is_allowed), '{}'),
+           event_ids => event_ids, event_types => event_types, content_types => array_agg('application/json'::text),
+           sizes => payload_bytes, key_ids => key_ids, payloads => sealed,
+           tenants => array_agg(s.tenant COLLATE "default" ORDER BY i.n), subscriptions => subscriptions)
+  FROM unnest(event_ids, event_types, subscriptions) WITH ORDINALITY AS i(id, event_type, subscription, n)
+  LEFT JOIN (SELECT id, tenant FROM webhook_subscriptions WHERE tenant <> '*' AND removed_at IS NULL) s ON s.id = i.subscription
+ CROSS JOIN LATERAL (SELECT i.subscription IS NULL AND i.event_type LIKE 'fencepost.%'
+                            OR s.id IS NOT NULL AND i.event_type LIKE 'fencepost.endpoint.%' AS is_allowed) a
+$$;
+
+
+-- Checks an event in clear, takes its idempotency key, and has it inserted.
+CREATE FUNCTION fencepost_publish_clear(event_type text, content_type text, idempotency_key text, tenant text, subscription uuid, payload bytea, refs jsonb, is_valid_json boolean) RETURNS uuid
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    moment CONSTANT timestamptz := fencepost_now();
+    new_id CONSTANT uuid := fencepost_uuid7(moment);
+    size CONSTANT integer := octet_length(payload);
+    node CONSTANT text := concat(coalesce(nullif(current_setting('application_name'), ''), 'sql'),
+                                 '@', coalesce(host(inet_client_addr()), 'local'));
+    must_be_sealed boolean;
+    max_bytes integer;
+    bound text;
+    fault text;
+    first_id uuid;
+    digest bytea;
+BEGIN
+    SELECT s.require_sealed, s.max_payload_bytes INTO must_be_sealed, max_bytes FROM webhook_publish_settings s;
+    IF must_be_sealed THEN
+        RAISE EXCEPTION USING ERRCODE = 'insufficient_privilege',
+            MESSAGE = 'only sealed payloads are accepted here (FENCEPOST_REQUIRE_SEALED)',
+            HINT = 'Publish with fencepost.publish() or POST /api/v1/events, which seal first.';
+    ELSIF refs IS NOT NULL THEN
+        refs := fencepost_checked_refs(refs);
+    END IF;
+    IF NOT (is_valid_json IS TRUE AND subscription IS NULL
+            AND fencepost_is_usual(event_type, content_type, idempotency_key, size, max_bytes, tenant, node)) THEN
+        bound := nullif(current_setting('fencepost.tenant', true), '');
+        tenant := coalesce(tenant, bound);
+        fault := coalesce(fencepost_event_fault(event_type, content_type, idempotency_key, size, max_bytes, false),
+                          CASE WHEN is_valid_json IS NOT TRUE THEN fencepost_json_fault(payload, content_type) END,
+                          fencepost_node_fault(node),
+                          fencepost_address_fault(tenant, subscription, bound));
+        IF fault IS NOT NULL THEN
+            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
         END IF;
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refusal;
-    ELSIF idempotency_key IS NOT NULL THEN
-        earlier := fencepost_take_key(idempotency_key, tenant, new_id, mac);
-        IF NOT is_sealed THEN
-            -- The id of the key's event salts it, so that it does not show which events have the same payload.
-            digest := substring(sha256(uuid_send(coalesce(earlier.first_id, new_id)) || payload) FOR 16);
-        END IF;
-        IF earlier.first_id <> new_id THEN
-            event_id := earlier.first_id;
-            first_mac := earlier.first_mac;
-            is_duplicate := true;
-            is_alike := fencepost_is_alike(event_id, event_type, content_type, payload_bytes, subscription)
-                AND (SELECT e.payload_digest = digest FROM webhook_events e WHERE e.id = event_id) IS NOT FALSE;
-            IF is_alike OR is_sealed THEN
-                RETURN;
+    END IF;
+
+    IF idempotency_key IS NOT NULL THEN
+        first_id := (fencepost_take_key(idempotency_key, tenant, new_id, NULL)).first_id;
+        -- The id of the key's event salts it, so that it does not show which events have the same payload.
+        digest := substring(sha256(uuid_send(coalesce(first_id, new_id)) || payload) FOR 16);
+        IF first_id IS NOT NULL THEN
+            IF fencepost_is_alike(first_id, event_type, content_type, size, subscription)
+               AND (SELECT e.payload_digest = digest FROM webhook_events e WHERE e.id = first_id) IS NOT FALSE THEN
+                RETURN first_id;
             END IF;
             RAISE EXCEPTION USING ERRCODE = 'unique_violation', CONSTRAINT = 'webhook_idempotency_keys_pkey',
                 MESSAGE = 'idempotency_key was used before, with another event type, content type or payload, '
                     'or for another subscription';
         END IF;
     END IF;
-
-    event_id := new_id;
-    INSERT INTO webhook_events
-           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant,
-            created_at, payload_digest)
-    VALUES (new_id, event_type, content_type, payload_bytes, idempotency_key, at_node, sealer, subscription, tenant,
-            moment, digest);
-    IF is_sealed THEN
-        INSERT INTO webhook_payloads (event_id, key_id, sealed) VALUES (new_id, key_id, payload);
-        payload := NULL;
-    END IF;
-    IF clear_refs IS NOT NULL OR sealed_refs IS NOT NULL THEN
-        INSERT INTO webhook_references (event_id, clear, sealed) VALUES (new_id, clear_refs, sealed_refs);
-    ELSIF tenant IS NULL AND subscription IS NULL THEN
-        INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, payload, moment);
-        RETURN;
-    END IF;
-    INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at) VALUES (new_id, tenant, payload, moment);
+    RETURN fencepost_insert_events(
+        node, moment, new_id, event_type, content_type, size, idempotency_key, tenant, subscription, payload, refs, digest);
 END $$;
-REVOKE ALL ON FUNCTION fencepost_take_in_event(event_type text, content_type text, idempotency_key text, tenant text, subscription uuid, payload bytea, clear_refs jsonb, is_valid_json boolean, is_sealed boolean, new_id uuid, payload_bytes integer, key_id text, mac bytea, at_node text, sealed_refs bytea, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) FROM PUBLIC;
 
 
--- The same for a batch: all or none. It is separate because most of a lone event's cost is starting statements.
-CREATE FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean DEFAULT false, published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[], traceparents text[] DEFAULT NULL::text[]) RETURNS TABLE(place bigint, event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
+-- Returns a string if it holds a JSON object, array or quoted string. That is sent as the JSON, as publish() sends it.
+CREATE FUNCTION fencepost_json_in_string(string text) RETURNS text
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+    IF string !~ E'^[\\uFEFF \\t\\r\\n]*[[{"]' THEN
+        RETURN NULL;
+    END IF;
+    -- This block writes nothing, so its subtransaction gets no id. (IS JSON needs PostgreSQL 16.)
+    BEGIN
+        -- A byte order mark, NaN and too deep a nesting count as JSON here, so that they are refused later.
+        PERFORM regexp_replace(regexp_replace(string, E'^\\uFEFF', ''), 'NaN|Infinity', '0', 'g')::json;
+    EXCEPTION
+        WHEN statement_too_complex THEN
+            NULL;
+        WHEN data_exception THEN
+            RETURN NULL;
+    END;
+    RETURN string;
+END $$;
+
+
+-- Checks the encrypted events at some places of a batch, takes their idempotency keys, and has them inserted: all or none.
+CREATE FUNCTION fencepost_publish_batch(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], node text, tenants text[], refs bytea[], subscriptions uuid[], places integer[], traces text[] DEFAULT NULL::text[], published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[]) RETURNS TABLE(place bigint, first_event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
     SET plan_cache_mode TO 'force_generic_plan'
     AS $$
-#variable_conflict use_variable
 DECLARE
-    total CONSTANT integer := greatest(cardinality(event_ids), cardinality(event_types), cardinality(content_types),
-                                       cardinality(idempotency_keys), cardinality(payload_bytes), cardinality(clear),
-                                       cardinality(key_ids), cardinality(sealed), 0);
     bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
-    has_refs CONSTANT boolean := num_nonnulls(VARIADIC clear_refs) > 0 OR num_nonnulls(VARIADIC sealed_refs) > 0;
-    -- These go into webhook_outbox.
-    are_plain CONSTANT boolean := bound IS NULL AND coalesce(num_nonnulls(VARIADIC tenants), 0) = 0
-        AND (is_test OR num_nonnulls(VARIADIC subscriptions) = 0) AND NOT has_refs;
     max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
-    moment CONSTANT timestamptz := fencepost_now();
     fault text;
+    refusals text[];
     n integer;
     earlier record;
     first_ids uuid[] := event_ids;   -- for each event, the one that owns its key
     first_macs bytea[];
-    fresh integer[];                 -- the places of those that are no duplicates
 BEGIN
-    FOR n IN 1 .. total LOOP
+    FOREACH n IN ARRAY places LOOP
         fault := coalesce(
             CASE WHEN event_ids[n] IS NULL THEN 'event_id must not be null' END,
-            fencepost_event_fault(event_types[n], content_types[n], idempotency_keys[n], payload_bytes[n], max_bytes, is_test),
-            CASE WHEN clear[n] IS NULL THEN fencepost_sealing_fault(payload_bytes[n], key_ids[n], sealed[n])
-                 ELSE fencepost_json_fault(clear[n], content_types[n]) END);
+            fencepost_event_fault(event_types[n], content_types[n], idempotency_keys[n], payload_bytes[n], max_bytes, false),
+            fencepost_sealing_fault(payload_bytes[n], key_ids[n], sealed[n]));
         IF fault IS NOT NULL THEN
             RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
                 MESSAGE = fault || CASE WHEN cardinality(event_ids) > 1 THEN format(' (event %s)', n) ELSE '' END;
         END IF;
     END LOOP;
-    fault := fencepost_node_fault(at_node);
-    IF are_plain IS NOT TRUE THEN
-        fault := coalesce(
-            fault,
-            CASE WHEN cardinality(tenants) IS DISTINCT FROM cardinality(event_ids) THEN 'tenants must have one element for each event' END,
-            (SELECT max(fencepost_sealed_refs_fault(r)) FROM unnest(sealed_refs) r));
-    END IF;
+    fault := coalesce(
+        fencepost_node_fault(node),
+        CASE WHEN cardinality(tenants) IS DISTINCT FROM cardinality(event_ids) THEN 'tenants must have one element for each event' END,
+        (SELECT max(fencepost_sealed_refs_fault(refs[i])) FROM unnest(places) i WHERE refs[i] IS NOT NULL));
     IF fault IS NOT NULL THEN
         RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
     END IF;
-    IF are_plain IS NOT TRUE THEN
-        RETURN QUERY SELECT r.place, NULL::uuid, false, false, NULL::bytea, r.refusal FROM webhook_publish_refusal(tenants, subscriptions) r;
-        IF FOUND THEN
-            RETURN;
-        END IF;
-        tenants := array_replace(tenants, NULL, bound);
+    refusals := fencepost_address_faults(tenants, subscriptions, bound);
+    RETURN QUERY
+    SELECT i::bigint, NULL::uuid, false, false, NULL::bytea, refusals[i] FROM unnest(places) i WHERE refusals[i] IS NOT NULL LIMIT 1;
+    IF FOUND THEN
+        RETURN;
     END IF;
+    tenants := array_replace(tenants, NULL, bound);
 
     -- One order for all batches, so that two of them never deadlock.
-    FOR n IN SELECT k FROM generate_series(1, total) k WHERE idempotency_keys[k] IS NOT NULL
-              ORDER BY tenants[k] IS NOT NULL, idempotency_keys[k], tenants[k], k LOOP
+    FOR n IN SELECT i FROM unnest(places) i WHERE idempotency_keys[i] IS NOT NULL
+              ORDER BY tenants[i] IS NOT NULL, idempotency_keys[i], tenants[i], i LOOP
         earlier := fencepost_take_key(idempotency_keys[n], tenants[n], event_ids[n], macs[n]);
         first_ids[n] := coalesce(earlier.first_id, event_ids[n]);
         first_macs[n] := earlier.first_mac;
     END LOOP;
-    fresh := ARRAY(SELECT i FROM generate_series(1, total) i WHERE first_ids[i] = event_ids[i]);
-
-    IF published_at IS NULL THEN
-        INSERT INTO webhook_events
-               (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at)
-        SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
-               CASE WHEN clear[i] IS NULL THEN 'producer' END, subscriptions[i], tenants[i], moment
-          FROM unnest(fresh) i;
-    ELSE   -- from a source's outbox
-        INSERT INTO webhook_events
-               (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at,
-                traceparent, tracestate, relayed_at)
-        SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
-               'relay', subscriptions[i], tenants[i], published_at[i],
-               left(traceparents[i], 55), nullif(split_part(traceparents[i], E'\n', 2), ''), moment
-          FROM unnest(fresh) i;
-    END IF;
-    INSERT INTO webhook_payloads (event_id, key_id, sealed)
-    SELECT event_ids[i], key_ids[i], sealed[i] FROM unnest(fresh) i WHERE clear[i] IS NULL;
-    IF has_refs THEN
-        INSERT INTO webhook_references (event_id, clear, sealed)
-        SELECT event_ids[i], clear_refs[i], sealed_refs[i] FROM unnest(fresh) i WHERE num_nonnulls(clear_refs[i], sealed_refs[i]) > 0;
-    END IF;
-    IF are_plain THEN
-        INSERT INTO webhook_outbox (event_id, payload, created_at) SELECT event_ids[i], clear[i], moment FROM unnest(fresh) i;
-    ELSE
-        INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at)
-        SELECT event_ids[i], tenants[i], clear[i], moment FROM unnest(fresh) i;
-    END IF;
+    PERFORM fencepost_insert_events(
+        node, fencepost_now(), places => ARRAY(SELECT i FROM unnest(places) i WHERE first_ids[i] = event_ids[i]),
+        event_ids => event_ids, event_types => event_types, content_types => content_types, sizes => payload_bytes,
+        key_ids => key_ids, payloads => sealed, idempotency_keys => idempotency_keys, tenants => tenants,
+        subscriptions => subscriptions, refs => refs, traces => traces, published_at => published_at);
 
     RETURN QUERY
     SELECT i::bigint, first_ids[i], first_ids[i] <> event_ids[i],
            first_ids[i] = event_ids[i]
            OR fencepost_is_alike(first_ids[i], event_types[i], content_types[i], payload_bytes[i], subscriptions[i]),
            first_macs[i], NULL::text
-      FROM generate_series(1, total) i;
+      FROM unnest(places) i;
 END $$;
-REVOKE ALL ON FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean, published_at timestamp with time zone[], traceparents text[]) FROM PUBLIC;
+
+
+-- The only function that inserts events, with their payloads, references and outbox rows. Its callers have checked them.
+CREATE FUNCTION fencepost_insert_events(at_node text, moment timestamp with time zone, new_id uuid DEFAULT NULL::uuid, event_type text DEFAULT NULL::text, content_type text DEFAULT NULL::text, payload_bytes integer DEFAULT NULL::integer, idempotency_key text DEFAULT NULL::text, tenant text DEFAULT NULL::text, subscription uuid DEFAULT NULL::uuid, payload bytea DEFAULT NULL::bytea, clear_refs jsonb DEFAULT NULL::jsonb, digest bytea DEFAULT NULL::bytea, key_id text DEFAULT NULL::text, sealed_refs bytea DEFAULT NULL::bytea, places integer[] DEFAULT NULL::integer[], event_ids uuid[] DEFAULT NULL::uuid[], event_types text[] DEFAULT NULL::text[], content_types text[] DEFAULT NULL::text[], sizes integer[] DEFAULT NULL::integer[], key_ids text[] DEFAULT NULL::text[], payloads bytea[] DEFAULT NULL::bytea[], idempotency_keys text[] DEFAULT NULL::text[], tenants text[] DEFAULT NULL::text[], subscriptions uuid[] DEFAULT NULL::uuid[], refs bytea[] DEFAULT NULL::bytea[], traces text[] DEFAULT NULL::text[], published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[]) RETURNS uuid
+    LANGUAGE plpgsql
+    AS $_$
+#variable_conflict use_variable
+DECLARE
+    session_parent text;
+    session_state text;
+BEGIN
+    IF current_setting('synchronous_commit') = 'off' THEN   -- nothing is acknowledged before it is on disk
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    IF coalesce(nullif(current_setting('fencepost.traceparent', true), ''), current_setting('fencepost.tracestate', true)) <> '' THEN
+        session_parent := substring(current_setting('fencepost.traceparent', true),
+                                    '^(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|$)');
+        session_state := substring(left(current_setting('fencepost.tracestate', true), 8193), E'^[\\t -~]+$');
+    END IF;
+
+    -- Through arrays, one event would cost its transaction 5 to 10 percent more.
+    IF places IS NULL THEN
+        INSERT INTO webhook_events
+               (id, event_type, content_type, payload_bytes, idempotency_key, tenant, only_subscription_id, node, created_at,
+                sealed_by, traceparent, tracestate, payload_digest)
+        VALUES (new_id, event_type, content_type, payload_bytes, idempotency_key, tenant, subscription, at_node, moment,
+                CASE WHEN key_id IS NULL THEN 'fan-out' ELSE 'producer' END, session_parent, session_state, digest);
+        IF key_id IS NOT NULL THEN
+            INSERT INTO webhook_payloads (event_id, key_id, sealed) VALUES (new_id, key_id, payload);
+            payload := NULL;
+        END IF;
+        IF clear_refs IS NOT NULL OR sealed_refs IS NOT NULL THEN
+            INSERT INTO webhook_references (event_id, clear, sealed) VALUES (new_id, clear_refs, sealed_refs);
+        END IF;
+        INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at) VALUES (new_id, tenant, payload, moment);
+        RETURN new_id;
+    END IF;
+
+    INSERT INTO webhook_events
+           (id, event_type, content_type, payload_bytes, idempotency_key, tenant, only_subscription_id, node, created_at,
+            sealed_by, traceparent, tracestate, relayed_at)
+    SELECT event_ids[n], event_types[n], content_types[n], sizes[n], idempotency_keys[n], tenants[n], subscriptions[n], at_node,
+           coalesce(published_at[n], moment), CASE WHEN published_at IS NULL THEN 'producer' ELSE 'relay' END,
+           coalesce(left(traces[n], 55), session_parent), coalesce(nullif(split_part(traces[n], E'\n', 2), ''), session_state),
+           CASE WHEN published_at IS NOT NULL THEN moment END
+      FROM unnest(places) n;
+    INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT event_ids[n], key_ids[n], payloads[n] FROM unnest(places) n;
+    IF num_nonnulls(VARIADIC refs) > 0 THEN
+        INSERT INTO webhook_references (event_id, sealed) SELECT event_ids[n], refs[n] FROM unnest(places) n WHERE refs[n] IS NOT NULL;
+    END IF;
+    INSERT INTO webhook_tenant_outbox (event_id, tenant, created_at) SELECT event_ids[n], tenants[n], moment FROM unnest(places) n;
+    RETURN NULL;
+END $_$;
+
+
+-- Whether an event is of the usual kind, in which the functions below would find no fault. Asking them costs more.
+CREATE FUNCTION fencepost_is_usual(event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, for_tenant text, node text) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    AS $_$
+BEGIN
+    IF (fencepost_is_event_type(event_type) AND NOT event_type ^@ 'fencepost.'
+        AND content_type = 'application/json'
+        AND payload_bytes BETWEEN 0 AND max_bytes
+        AND (idempotency_key IS NULL OR octet_length(idempotency_key) <= 255 AND idempotency_key COLLATE "C" ~ '^[!-~]+$')
+        AND fencepost_is_plain_tenant(for_tenant) IS NOT FALSE
+        AND octet_length(node) <= 128 AND node COLLATE "C" ~ '^[ -~]+$'
+        AND coalesce(current_setting('fencepost.tenant', true), '') = '') IS NOT TRUE THEN
+        RETURN false;
+    ELSIF for_tenant IS NOT NULL THEN
+        PERFORM FROM webhook_tenants t WHERE t.id = for_tenant AND t.removed_at IS NOT NULL;
+    END IF;
+    RETURN NOT FOUND;
+END $_$;
+
+
+-- Whether a tenant's id is valid without a closer look.
+CREATE FUNCTION fencepost_is_plain_tenant(tenant text) RETURNS boolean
+    LANGUAGE sql IMMUTABLE
+    RETURN ((octet_length(tenant) <= 128) AND ((tenant COLLATE "C") ~ '^[!-~]+$'::text) AND (tenant <> '*'::text));
 
 
 -- Returns why an event's type, content type, idempotency key or size is refused, or NULL.
@@ -577,7 +512,6 @@ BEGIN
     END IF;
     RETURN NULL;
 END $_$;
-REVOKE ALL ON FUNCTION fencepost_event_fault(event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, is_test boolean) FROM PUBLIC;
 
 
 -- Whether a text has the form of an event type.
@@ -609,7 +543,6 @@ BEGIN
     END IF;
     RETURN NULL;
 END $_$;
-REVOKE ALL ON FUNCTION fencepost_sealing_fault(payload_bytes integer, key_id text, sealed bytea) FROM PUBLIC;
 
 
 -- The same for encrypted references.
@@ -619,7 +552,6 @@ CREATE FUNCTION fencepost_sealed_refs_fault(sealed bytea) RETURNS text
 BEGIN
     RETURN CASE WHEN octet_length(sealed) NOT BETWEEN 1 AND 32768 THEN 'refs must be 1 to 32768 bytes when sealed' END;
 END $$;
-REVOKE ALL ON FUNCTION fencepost_sealed_refs_fault(sealed bytea) FROM PUBLIC;
 
 
 -- Returns references in clear with their numbers as text and without blank ones, or NULL for none. Raises an error for invalid ones.
@@ -668,7 +600,6 @@ BEGIN
     END LOOP;
     RETURN nullif(kept, '{}');
 END $_$;
-REVOKE ALL ON FUNCTION fencepost_checked_refs(refs jsonb) FROM PUBLIC;
 
 
 -- Returns why a producer's name is refused, or NULL.
@@ -678,7 +609,6 @@ CREATE FUNCTION fencepost_node_fault(node text) RETURNS text
 BEGIN
     RETURN CASE WHEN (octet_length(node) <= 128 AND node ~ '^[ -~]+$') IS NOT TRUE THEN 'node must be 1 to 128 printable ASCII characters' END;
 END $_$;
-REVOKE ALL ON FUNCTION fencepost_node_fault(node text) FROM PUBLIC;
 
 
 -- Takes an idempotency key for a new event, or returns the event that has it.
@@ -687,21 +617,14 @@ CREATE FUNCTION fencepost_take_key(new_key text, for_tenant text, new_id uuid, n
     AS $$
 BEGIN
     LOOP
-        IF for_tenant IS NULL THEN
-            INSERT INTO webhook_idempotency_keys (key, event_id, mac) VALUES (new_key, new_id, new_mac) ON CONFLICT DO NOTHING;
-            EXIT WHEN FOUND;
-            SELECT k.event_id, k.mac INTO first_id, first_mac FROM webhook_idempotency_keys k WHERE k.key = new_key FOR KEY SHARE;
-        ELSE
-            INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac) VALUES (new_key, for_tenant, new_id, new_mac)
-                ON CONFLICT DO NOTHING;
-            EXIT WHEN FOUND;
-            SELECT k.event_id, k.mac INTO first_id, first_mac FROM webhook_tenant_idempotency_keys k
-             WHERE k.key = new_key AND k.tenant = for_tenant FOR KEY SHARE;
-        END IF;
+        INSERT INTO webhook_idempotency_keys (key, tenant, event_id, mac)
+        VALUES (new_key, coalesce(for_tenant, ''), new_id, new_mac) ON CONFLICT DO NOTHING;
+        EXIT WHEN FOUND;
+        SELECT k.event_id, k.mac INTO first_id, first_mac FROM webhook_idempotency_keys k
+         WHERE k.key = new_key AND k.tenant = coalesce(for_tenant, '') FOR KEY SHARE;
         EXIT WHEN FOUND;
     END LOOP;
 END $$;
-REVOKE ALL ON FUNCTION fencepost_take_key(new_key text, for_tenant text, new_id uuid, new_mac bytea, OUT first_id uuid, OUT first_mac bytea) FROM PUBLIC;
 
 
 -- Whether an earlier event has the same type, content type, size and addressee.
@@ -713,29 +636,34 @@ BEGIN
                    AND e.only_subscription_id IS NOT DISTINCT FROM addressee
               FROM webhook_events e WHERE e.id = first_id) IS NOT FALSE;
 END $$;
-REVOKE ALL ON FUNCTION fencepost_is_alike(first_id uuid, new_type text, new_content_type text, new_bytes integer, addressee uuid) FROM PUBLIC;
 
 
 -- Returns the first event that may not go where it is addressed, and why.
 CREATE FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) RETURNS TABLE(place bigint, refusal text)
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
-DECLARE
-    bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
 BEGIN
-    FOR n IN 1 .. greatest(cardinality(tenants), cardinality(subscriptions), 0) LOOP
-        refusal := fencepost_address_fault(coalesce(tenants[n], bound), subscriptions[n], bound);
-        IF refusal IS NOT NULL THEN
-            place := n;
-            RETURN NEXT;
-            RETURN;
-        END IF;
-    END LOOP;
+    RETURN QUERY
+    SELECT f.n, f.fault
+      FROM unnest(fencepost_address_faults(tenants COLLATE "default", subscriptions, nullif(current_setting('fencepost.tenant', true), '')))
+           WITH ORDINALITY AS f(fault, n)
+     WHERE f.fault IS NOT NULL LIMIT 1;
 END $$;
-REVOKE ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) TO fencepost_dashboard;
+
+
+-- Returns for each event of a batch why it may not go where it is addressed, or NULL.
+CREATE FUNCTION fencepost_address_faults(tenants text[], subscriptions uuid[], bound text) RETURNS text[]
+    LANGUAGE plpgsql STABLE
+    SET enable_seqscan TO 'off'
+    AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT CASE WHEN bound IS NOT NULL OR subscriptions[n] IS NOT NULL OR NOT fencepost_is_plain_tenant(tenants[n])
+                         OR (SELECT t.removed_at FROM webhook_tenants t WHERE t.id = tenants[n]) IS NOT NULL
+                    THEN fencepost_address_fault(coalesce(tenants[n], bound), subscriptions[n], bound) END
+          FROM generate_series(1, greatest(cardinality(tenants), cardinality(subscriptions))) n);
+END $$;
 
 
 -- Returns why an event may not go to a tenant or subscription, or NULL.
@@ -779,7 +707,6 @@ BEGIN
     END IF;
     RETURN NULL;
 END $_$;
-REVOKE ALL ON FUNCTION fencepost_address_fault(for_tenant text, for_subscription uuid, bound text) FROM PUBLIC;
 
 
 -- Returns why a JSON payload is refused, or NULL. It never quotes the payload.
@@ -833,7 +760,6 @@ BEGIN
     END LOOP;
     RETURN too_deep;
 END $_$;
-REVOKE ALL ON FUNCTION fencepost_json_fault(payload bytea, content_type text) FROM PUBLIC;
 
 
 -- The settings that the publishing functions enforce. `fencepost migrate` and `fencepost compression` write them.
@@ -847,22 +773,16 @@ CREATE TABLE webhook_publish_settings (
 );
 ALTER TABLE ONLY webhook_publish_settings
     ADD CONSTRAINT webhook_publish_settings_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_worker;
 
 
 -- Tells producers whether to compress payloads before they encrypt them.
 CREATE FUNCTION webhook_is_compressing() RETURNS boolean
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN (SELECT s.compress FROM webhook_publish_settings s) IS TRUE;
 END $$;
-REVOKE ALL ON FUNCTION webhook_is_compressing() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_is_compressing() TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_is_compressing() TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_is_compressing() TO fencepost_tenant;
 
 
 -- The events that wait for fan-out, for an application's tests. The payload is NULL if the producer encrypted it.
@@ -881,76 +801,41 @@ CREATE VIEW webhook_published AS
     r.clear AS refs,
     e.only_subscription_id AS subscription,
     e.created_at
-   FROM ((webhook_outboxes o
+   FROM ((webhook_tenant_outbox o
      JOIN webhook_events e ON ((e.id = o.event_id)))
      LEFT JOIN webhook_references r ON ((r.event_id = e.id)))
   ORDER BY o.id;
 
 
--- The idempotency keys of events without a tenant. The mac tells whether a repeat has the same content.
+-- Idempotency keys, unique within each tenant, which is '' for none. The mac tells whether a repeat has the same content.
 CREATE TABLE webhook_idempotency_keys (
     key text NOT NULL COLLATE pg_catalog."C",
+    tenant text DEFAULT ''::text NOT NULL COLLATE pg_catalog."C",
     event_id uuid NOT NULL,
     mac bytea
 )
 WITH (fillfactor='50');
 ALTER TABLE ONLY webhook_idempotency_keys
-    ADD CONSTRAINT webhook_idempotency_keys_pkey PRIMARY KEY (key);
-GRANT SELECT,MAINTAIN ON TABLE webhook_idempotency_keys TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_idempotency_keys TO fencepost_dashboard;
-GRANT UPDATE (mac)
-    ON TABLE webhook_idempotency_keys TO fencepost_worker;
+    ADD CONSTRAINT webhook_idempotency_keys_pkey PRIMARY KEY (key, tenant);
+CREATE INDEX webhook_idempotency_keys_of_tenant ON webhook_idempotency_keys USING btree (tenant, event_id) INCLUDE (key) WHERE (tenant <> ''::text);
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_idempotency_keys AS
- SELECT key,
-    event_id,
-    mac
-   FROM webhook_idempotency_keys
-  WHERE false;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_idempotency_keys TO fencepost_tenant;
-
-
--- The idempotency keys of tenants' events, unique within each tenant.
-CREATE TABLE webhook_tenant_idempotency_keys (
-    key text NOT NULL COLLATE pg_catalog."C",
-    tenant text NOT NULL COLLATE pg_catalog."C",
-    event_id uuid NOT NULL,
-    mac bytea
-)
-WITH (fillfactor='50');
-ALTER TABLE ONLY webhook_tenant_idempotency_keys
-    ADD CONSTRAINT webhook_tenant_idempotency_keys_pkey PRIMARY KEY (key, tenant);
-CREATE INDEX webhook_tenant_idempotency_keys_of_tenant ON webhook_tenant_idempotency_keys USING btree (tenant, event_id) INCLUDE (key);
-GRANT SELECT,MAINTAIN ON TABLE webhook_tenant_idempotency_keys TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_tenant_idempotency_keys TO fencepost_dashboard;
-GRANT UPDATE (mac)
-    ON TABLE webhook_tenant_idempotency_keys TO fencepost_worker;
-
--- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_tenant_idempotency_keys AS
+CREATE VIEW @views@.webhook_idempotency_keys AS
  SELECT key,
     tenant,
     event_id,
     mac
-   FROM webhook_tenant_idempotency_keys r
-  WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
-           FROM public_fencepost_tenant.webhook_events e
+   FROM webhook_idempotency_keys r
+  WHERE ((tenant = fencepost_tenant()) AND (tenant <> ''::text) AND ( SELECT true
+           FROM @views@.webhook_events e
           WHERE (e.id = r.event_id)) AND (NOT webhook_is_withheld(event_id)));
-ALTER TABLE ONLY public_fencepost_tenant.webhook_tenant_idempotency_keys ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenant_idempotency_keys TO fencepost_tenant;
 
 
--- Whether an idempotency key is taken, in whichever of the two tables applies.
+-- Whether an idempotency key is taken.
 CREATE FUNCTION webhook_is_key_used(idempotency_key text, for_tenant text) RETURNS boolean
     LANGUAGE sql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
-SELECT EXISTS (SELECT FROM webhook_idempotency_keys k WHERE k.key = idempotency_key AND t.id IS NULL)
-    OR EXISTS (SELECT FROM webhook_tenant_idempotency_keys k WHERE k.key = idempotency_key AND k.tenant = t.id)
-  FROM coalesce(fencepost_tenant(), for_tenant) AS t(id)
+SELECT EXISTS (SELECT FROM webhook_idempotency_keys k
+                WHERE k.key = idempotency_key AND k.tenant = coalesce(fencepost_tenant(), for_tenant, ''))
 $$;
-REVOKE ALL ON FUNCTION webhook_is_key_used(idempotency_key text, for_tenant text) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_is_key_used(idempotency_key text, for_tenant text) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_is_key_used(idempotency_key text, for_tenant text) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_is_key_used(idempotency_key text, for_tenant text) TO fencepost_tenant;

@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The databases whose outbox tables are relayed, each with its lease and its holder's last report.
 --   caught_up_at  the last read that left no row behind; no later row is taken for older
@@ -36,10 +37,6 @@ ALTER TABLE ONLY webhook_sources
     ADD CONSTRAINT source_name_is_unique UNIQUE (name);
 ALTER TABLE ONLY webhook_sources
     ADD CONSTRAINT webhook_sources_pkey PRIMARY KEY (id);
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sources TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_sources TO fencepost_worker;
-GRANT UPDATE (paused_at, worker_id, fencing_token, lease_expires_at, problem, backlog, lag_seconds, read_at, caught_up_at, clock_ahead, checkpoint, warnings, reader, reader_since, deletions, shared_at)
-    ON TABLE webhook_sources TO fencepost_worker;
 
 
 -- What this database knows of each source.
@@ -54,9 +51,6 @@ CREATE TABLE webhook_source_marks (
 );
 ALTER TABLE ONLY webhook_source_marks
     ADD CONSTRAINT webhook_source_marks_pkey PRIMARY KEY (source_id);
-GRANT SELECT,INSERT ON TABLE webhook_source_marks TO fencepost_worker;
-GRANT UPDATE (fencing_token, server, relayed_at)
-    ON TABLE webhook_source_marks TO fencepost_worker;
 
 
 -- The removed tenants and erased events whose rows a source may still have.
@@ -71,14 +65,12 @@ CREATE TABLE webhook_source_erasures (
 ALTER TABLE ONLY webhook_source_erasures
     ADD CONSTRAINT webhook_source_erasures_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_source_erasures_of_source ON webhook_source_erasures USING btree (source, tenant);
-GRANT SELECT ON TABLE webhook_source_erasures TO fencepost_dashboard;
-GRANT SELECT,DELETE ON TABLE webhook_source_erasures TO fencepost_worker;
 
 
 -- Adds a removed tenant for every source, or an erased event for the source that it came from.
 CREATE FUNCTION webhook_queue_source_erasure() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $_$
 BEGIN
     IF TG_TABLE_NAME = 'webhook_tenants' THEN
@@ -93,7 +85,6 @@ BEGIN
     END IF;
     RETURN NULL;
 END $_$;
-REVOKE ALL ON FUNCTION webhook_queue_source_erasure() FROM PUBLIC;
 
 
 -- The rows that could not become events, under the ids that their events would have had.
@@ -124,18 +115,12 @@ CREATE INDEX webhook_source_refusals_of_source ON webhook_source_refusals USING 
 CREATE INDEX webhook_source_refusals_of_tenant ON webhook_source_refusals USING btree (tenant) WHERE (state <> 'discarded'::text);
 ALTER TABLE ONLY webhook_source_refusals
     ADD CONSTRAINT refusal_of_source FOREIGN KEY (source_id) REFERENCES webhook_sources(id) ON DELETE CASCADE;
-GRANT SELECT ON TABLE webhook_source_refusals TO fencepost_dashboard;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_source_refusals TO fencepost_worker;
-GRANT UPDATE (state, code, reason, sealed, refused_at, mac)
-    ON TABLE webhook_source_refusals TO fencepost_dashboard;
-GRANT UPDATE (state, code, reason, sealed, left_row_id, refused_at, mac)
-    ON TABLE webhook_source_refusals TO fencepost_worker;
 
 
 -- Publishes a source's rows, except those whose ids are taken. Returns those, the refused ones and the repeated keys.
 CREATE FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) RETURNS TABLE(place integer, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
@@ -143,24 +128,18 @@ CREATE FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], conte
 #variable_conflict use_variable
 DECLARE
     max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
+    refusals CONSTANT text[] := fencepost_address_faults(tenants, subscriptions, NULL);
     taken integer[] := ARRAY(SELECT generate_series(1, cardinality(event_ids)));
 BEGIN
     FOR place, is_alike, first_mac, refusal IN
-        WITH faults AS MATERIALIZED (
-            SELECT * FROM (SELECT a.*, fencepost_address_fault(a.tenant, a.subscription, NULL) AS fault
-                             FROM (SELECT DISTINCT * FROM unnest(tenants, subscriptions)) a(tenant, subscription) OFFSET 0) a
-             WHERE a.fault IS NOT NULL
-        ),
-        checked AS (
+        WITH checked AS (
             SELECT r.n, r.key, r.tenant, (SELECT true FROM webhook_events e WHERE e.id = r.id) IS TRUE AS is_stored,
-                   coalesce(fencepost_event_fault(r.type, r.content_type, r.key, r.size, max_bytes, false),
-                            (SELECT f.fault FROM faults f
-                              WHERE (f.tenant, f.subscription) IS NOT DISTINCT FROM (r.tenant, r.subscription))) AS fault
-              FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, tenants, subscriptions)
-                   WITH ORDINALITY AS r(id, type, content_type, key, size, tenant, subscription, n)
+                   coalesce(fencepost_event_fault(r.type, r.content_type, r.key, r.size, max_bytes, false), refusals[r.n]) AS fault
+              FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, tenants)
+                   WITH ORDINALITY AS r(id, type, content_type, key, size, tenant, n)
             OFFSET 0
         )
-        SELECT c.n, c.is_stored, (SELECT k.mac FROM webhook_tenant_idempotency_keys k WHERE k.key = c.key AND k.tenant = c.tenant),
+        SELECT c.n, c.is_stored, (SELECT k.mac FROM webhook_idempotency_keys k WHERE k.key = c.key AND k.tenant = c.tenant),
                CASE WHEN NOT c.is_stored THEN c.fault END
           FROM checked c WHERE c.is_stored OR c.fault IS NOT NULL
     LOOP
@@ -169,21 +148,13 @@ BEGIN
     END LOOP;
     IF taken = '{}' THEN
         RETURN;
-    ELSIF cardinality(taken) < cardinality(event_ids) THEN
-        SELECT array_agg(event_ids[n]), array_agg(event_types[n]), array_agg(content_types[n]), array_agg(idempotency_keys[n]),
-               array_agg(payload_bytes[n]), array_agg(key_ids[n]), array_agg(sealed[n]), array_agg(macs[n]), array_agg(tenants[n]),
-               array_agg(subscriptions[n]), array_agg(sealed_refs[n]), array_agg(published_at[n]), array_agg(traceparents[n])
-          INTO event_ids, event_types, content_types, idempotency_keys,
-               payload_bytes, key_ids, sealed, macs, tenants,
-               subscriptions, sealed_refs, published_at, traceparents
-          FROM unnest(taken) n;
     END IF;
 
     FOR place, is_alike, first_mac, refusal IN
-        SELECT taken[t.place], t.is_alike, t.first_mac, t.refusal
-          FROM fencepost_take_in_for(
-                   event_ids, event_types, content_types, idempotency_keys, payload_bytes, '{}', key_ids, sealed,
-                   macs, at_node, tenants, subscriptions, '{}', sealed_refs, false, published_at, traceparents) t
+        SELECT t.place, t.is_alike, t.first_mac, t.refusal
+          FROM fencepost_publish_batch(
+                   event_ids, event_types, content_types, idempotency_keys, payload_bytes, key_ids, sealed, macs, at_node,
+                   tenants, sealed_refs, subscriptions, taken, traceparents, published_at) t
          WHERE t.is_duplicate OR t.refusal IS NOT NULL
     LOOP
         IF refusal IS NOT NULL THEN   -- a removal has committed since the check, and nothing was written
@@ -192,5 +163,3 @@ BEGIN
         RETURN NEXT;
     END LOOP;
 END $$;
-REVOKE ALL ON FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) TO fencepost_worker;

@@ -1,10 +1,13 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- The positions of the passes over old events and over orphaned trails, and when the next ones begin.
---   keep         the retention period of the latest batch
---   passed_id    where the last pass over events ended
---   full_due_at  when a pass next rereads what earlier ones have kept
---   kept_rows    how much this pass has kept so far; NULL unless it is a full one
+--   keep          the retention period of the latest batch
+--   passed_id     where the last pass over events ended
+--   full_due_at   when a pass next rereads what earlier ones have kept
+--   kept_rows     how much this pass has kept so far; NULL unless it is a full one
+--   range_ends    the last ids of the ranges of events that workers delete side by side, in order
+--   later_starts  the ids after which the ranges begin, but for the first, which has last_id, and then that of the rest
 CREATE TABLE webhook_retention (
     last_id uuid DEFAULT '00000000-0000-0000-0000-000000000000'::uuid NOT NULL,
     due_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
@@ -17,21 +20,106 @@ CREATE TABLE webhook_retention (
     full_due_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone NOT NULL,
     trail_kept_rows bigint DEFAULT 0,
     trail_full_due_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone NOT NULL,
+    range_ends uuid[] DEFAULT '{}'::uuid[] NOT NULL,
+    later_starts uuid[] DEFAULT '{}'::uuid[] NOT NULL,
     CONSTRAINT webhook_retention_is_only_row_check CHECK (is_only_row)
 );
 ALTER TABLE ONLY webhook_retention
     ADD CONSTRAINT webhook_retention_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_retention TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_retention TO fencepost_dashboard;
-GRANT UPDATE (last_id, due_at)
-    ON TABLE webhook_retention TO fencepost_worker;
+
+
+-- Locks the first free range of old events. If there is no range, it locks the rest, which has no end.
+-- after_id is NULL if it got none.
+CREATE FUNCTION webhook_lock_old_range(choices integer, OUT after_id uuid, OUT range_end uuid) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    prefix CONSTANT text := 'webhook_expire_events ' || current_schema();
+    ends CONSTANT uuid[] := (SELECT r.range_ends[:choices] FROM webhook_retention r);
+BEGIN
+    SELECT e.id INTO range_end FROM unnest(ends) AS e(id)
+     WHERE pg_try_advisory_xact_lock(hashtextextended(prefix || e.id, 0)) LIMIT 1;
+    IF NOT FOUND THEN
+        -- Waiting for the first range, this worker takes over at once if its holder fails.
+        range_end := ends[1];
+        PERFORM pg_advisory_xact_lock(hashtextextended(concat(prefix, range_end), 0));
+    END IF;
+    -- Look again, because the previous holder may have advanced or finished the range.
+    SELECT CASE WHEN r.range_ends = '{}' AND range_end IS NULL THEN r.last_id
+                ELSE (r.last_id || r.later_starts)[array_position(r.range_ends, range_end)] END
+      INTO after_id
+      FROM webhook_retention r WHERE r.due_at <= fencepost_now();
+EXCEPTION WHEN lock_not_available THEN
+    after_id := NULL;
+END $$;
+
+
+-- Records how far a batch got, and cuts new ranges from the rest. Returns whether the pass is over.
+-- reached is NULL if the batch's range has no more old events. This is the only part of a batch that runs one at a time.
+CREATE FUNCTION webhook_advance_retention(keep interval, moment timestamp with time zone, most integer, range_end uuid, reached uuid, kept_rows bigint, first_orphan uuid) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+#variable_conflict use_variable
+DECLARE
+    most_ranges CONSTANT integer := 16;
+    border_id CONSTANT uuid := fencepost_uuid7_floor(moment - keep);
+    pass webhook_retention;
+    starts uuid[];
+    ends uuid[];
+    place integer;
+    cut uuid;
+BEGIN
+    SELECT * INTO pass FROM webhook_retention FOR UPDATE;
+    kept_rows := pass.kept_rows + kept_rows;
+    IF first_orphan IS NOT NULL AND pass.trail_due_at > moment THEN
+        UPDATE webhook_retention SET last_trail_id = first_orphan, trail_due_at = moment, trail_kept_rows = NULL;
+    ELSIF first_orphan IS NOT NULL THEN
+        UPDATE webhook_retention r SET last_trail_id = least(r.last_trail_id, first_orphan);
+    END IF;
+
+    IF range_end IS NULL AND reached IS NULL THEN
+        -- The more a full pass had to keep, the later the next one rereads it. The passes between begin where this ends.
+        IF kept_rows IS NOT NULL THEN
+            pass.full_due_at := moment + least(kept_rows / 10000, 24) * interval '1 hour';
+        END IF;
+        UPDATE webhook_retention
+           SET keep = keep, last_id = DEFAULT, kept_rows = 0, passed_id = border_id,
+               due_at = moment + interval '1 hour', full_due_at = pass.full_due_at;
+        UPDATE webhook_retention r SET last_id = r.passed_id, kept_rows = NULL WHERE r.full_due_at > r.due_at;
+        RETURN true;
+    END IF;
+
+    starts := pass.last_id || pass.later_starts;
+    ends := pass.range_ends;
+    place := coalesce(array_position(ends, range_end), 1);
+    IF reached IS NULL OR reached = range_end THEN
+        starts := starts[:place - 1] || starts[place + 1:];
+        ends := ends[:place - 1] || ends[place + 1:];
+    ELSE
+        starts[place] := reached;
+    END IF;
+    -- Only whole batches are cut from the rest. Otherwise the pass would never end, as more events grow old.
+    WHILE cardinality(ends) < most_ranges LOOP
+        SELECT e.id INTO cut FROM webhook_events e
+         WHERE e.id > starts[cardinality(starts)] AND e.id < border_id
+         ORDER BY e.id OFFSET most - 1 LIMIT 1;
+        EXIT WHEN NOT FOUND;
+        ends := ends || cut;
+        starts := starts || cut;
+    END LOOP;
+    UPDATE webhook_retention
+       SET keep = keep, kept_rows = kept_rows, last_id = starts[1], later_starts = starts[2:], range_ends = ends;
+    RETURN false;
+EXCEPTION WHEN lock_not_available THEN
+    -- The batch's deletions stand, and the next batch passes over what is left of its range.
+    RETURN false;
+END $$;
 
 
 -- Whether a delivery is finished, and has not changed since the border.
 CREATE FUNCTION webhook_is_expired(state text, discarded_at timestamp with time zone, updated_at timestamp with time zone, border timestamp with time zone) RETURNS boolean
     LANGUAGE sql IMMUTABLE
     AS $$ SELECT updated_at < border AND (state = 'DELIVERED' OR discarded_at IS NOT NULL) $$;
-REVOKE ALL ON FUNCTION webhook_is_expired(state text, discarded_at timestamp with time zone, updated_at timestamp with time zone, border timestamp with time zone) FROM PUBLIC;
 
 
 -- Lists the next old events until their work reaches the budget. A row counts as one, and so do 2,000 bytes.
@@ -63,7 +151,6 @@ WITH RECURSIVE walk(id, is_expired, work, total, number) AS (
 )
 SELECT w.id, w.is_expired, w.work FROM walk w WHERE w.number > 0
 $$;
-REVOKE ALL ON FUNCTION webhook_weigh_old_events(after_id uuid, border timestamp with time zone, most integer, budget bigint) FROM PUBLIC;
 
 
 -- The copies of indexes that a concurrent rebuild is making, or has left when it was interrupted.
@@ -76,14 +163,12 @@ CREATE VIEW webhook_unfinished_indexes AS
   WHERE ((NOT x.indisvalid) AND (i.relname ~ '^webhook_.*_cc(new|old)[0-9]*$'::text) AND (n.nspname = "current_schema"()) AND (i.relowner = ( SELECT v.relowner
            FROM pg_class v
           WHERE ((v.relnamespace = n.oid) AND (v.relname = 'fencepost_schema_version'::name)))));
-GRANT SELECT ON TABLE webhook_unfinished_indexes TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_unfinished_indexes TO fencepost_worker;
 
 
 -- Drops one such copy, which a worker may make but does not own. Returns whether there was one.
 CREATE FUNCTION webhook_drop_unfinished_index() RETURNS boolean
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET lock_timeout TO '2s'
     AS $$
 DECLARE
@@ -105,56 +190,62 @@ BEGIN
     END IF;
     RETURN true;
 END $$;
-REVOKE ALL ON FUNCTION webhook_drop_unfinished_index() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_drop_unfinished_index() TO fencepost_worker;
 
 
 -- Deletes a batch of old events with all that belongs to them. One unfinished delivery or undiscarded dead letter keeps its event.
 CREATE FUNCTION webhook_expire_events(keep interval, most integer, OUT events integer, OUT deliveries integer, OUT is_over boolean) RETURNS record
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     SET enable_bitmapscan TO 'off'
     SET enable_mergejoin TO 'off'
     SET enable_hashjoin TO 'off'
     SET jit TO 'off'
+    SET lock_timeout TO '500ms'
     AS $$
 #variable_conflict use_variable
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
     border CONSTANT timestamptz := moment - keep;
     budget CONSTANT bigint := 20::bigint * most;
-    pass webhook_retention;
+    taken record;
     looked uuid[];
     expired uuid[];
     locked uuid[];
     gone uuid[];
     kept_rows bigint;
     is_oversized boolean;
+    is_through boolean;
 BEGIN
     IF keep < interval '1 day' OR most < 1 THEN
         RAISE EXCEPTION 'keep at least a day, and look at one event or more' USING ERRCODE = '22023';
     END IF;
-    events := 0; deliveries := 0; is_over := true;
-    SELECT * INTO pass FROM webhook_retention r WHERE r.due_at <= moment FOR UPDATE SKIP LOCKED;
-    IF NOT FOUND THEN
+    events := 0; deliveries := 0;
+    is_over := NOT EXISTS (SELECT FROM webhook_retention r WHERE r.due_at <= moment);
+    IF is_over THEN
+        RETURN;
+    END IF;
+    -- A batch of one event has no choice but the first range. So if it fails, its caller knows on which event.
+    SELECT * INTO taken FROM webhook_lock_old_range(choices => most);
+    IF taken.after_id IS NULL THEN
         RETURN;
     END IF;
     SELECT array_agg(w.id ORDER BY w.id DESC), array_agg(w.id) FILTER (WHERE w.is_expired),
            coalesce(sum(w.work) FILTER (WHERE NOT w.is_expired), 0), bool_or(w.is_expired AND w.work > budget),
            count(*) < most AND coalesce(sum(w.work), 0) < budget
-      INTO looked, expired, kept_rows, is_oversized, is_over
-      FROM webhook_weigh_old_events(pass.last_id, border, most, budget) w;
+      INTO looked, expired, kept_rows, is_oversized, is_through
+      FROM webhook_weigh_old_events(taken.after_id, border, most, budget) w
+     WHERE (w.id > taken.range_end) IS NOT TRUE;
 
-    -- Lock, then look again: somebody may be replaying a delivery. A replay that comes later finds it gone.
+    -- Lock, then look again: somebody may be replaying a delivery, or backfilling the event. Whoever comes later finds it gone.
     expired := ARRAY(SELECT e.id FROM webhook_events e WHERE e.id = ANY (expired) FOR UPDATE SKIP LOCKED);
     locked := ARRAY(SELECT d.id FROM webhook_deliveries d
                      WHERE d.event_id = ANY (expired)
                        AND webhook_is_expired(d.current_state, d.discarded_at, d.updated_at, border)
                        FOR UPDATE SKIP LOCKED);
     expired := ARRAY(SELECT unnest(expired)
-                     EXCEPT SELECT o.event_id FROM webhook_outboxes o WHERE o.event_id = ANY (expired)
+                     EXCEPT SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.event_id = ANY (expired)
                      EXCEPT SELECT d.event_id FROM webhook_deliveries d
                              WHERE d.event_id = ANY (expired) AND d.id NOT IN (SELECT unnest(locked))
                      ORDER BY 1);
@@ -177,51 +268,29 @@ BEGIN
 
     WITH deleted AS (DELETE FROM webhook_deliveries d WHERE d.event_id = ANY (expired) RETURNING d.id)
     SELECT coalesce(array_agg(d.id ORDER BY d.id), '{}') INTO gone FROM deleted d;
-    IF is_oversized AND gone <> '{}' THEN
-        IF pass.trail_due_at > moment THEN
-            UPDATE webhook_retention SET last_trail_id = gone[1], trail_due_at = moment, trail_kept_rows = NULL;
-        ELSE
-            UPDATE webhook_retention r SET last_trail_id = least(r.last_trail_id, gone[1]);
-        END IF;
-    ELSE
-        -- A join, because "= ANY (gone)" would search every partition of a partitioned trail.
-        DELETE FROM webhook_delivery_attempts a USING unnest(gone) AS g(id) WHERE a.delivery_id = ANY (ARRAY[g.id]);
+    IF NOT is_oversized THEN
+        DELETE FROM webhook_delivery_attempts a WHERE a.delivery_id = ANY (gone);
         DELETE FROM webhook_responses r WHERE r.delivery_id = ANY (gone);
     END IF;
     DELETE FROM webhook_fenced_writes f WHERE f.delivery_id = ANY (gone);
     DELETE FROM webhook_payloads p WHERE p.event_id = ANY (expired);
     DELETE FROM webhook_references r WHERE r.event_id = ANY (expired);
-    WITH
-    deleted AS (DELETE FROM webhook_events e WHERE e.id = ANY (expired) RETURNING e.id, e.tenant, e.idempotency_key),
-    keys AS (DELETE FROM webhook_idempotency_keys k USING deleted e
-              WHERE k.key = ANY (ARRAY[e.idempotency_key]) AND k.event_id = e.id)
-    DELETE FROM webhook_tenant_idempotency_keys k USING deleted e
-     WHERE k.key = ANY (ARRAY[e.idempotency_key]) AND k.tenant = ANY (ARRAY[e.tenant]) AND k.event_id = e.id;
+    WITH deleted AS (DELETE FROM webhook_events e WHERE e.id = ANY (expired) RETURNING e.id, e.tenant, e.idempotency_key)
+    DELETE FROM webhook_idempotency_keys k USING deleted e
+     WHERE k.key = ANY (ARRAY[e.idempotency_key]) AND k.tenant = ANY (ARRAY[coalesce(e.tenant, '')]) AND k.event_id = e.id;
     events := cardinality(expired);
     deliveries := cardinality(gone);
 
-    kept_rows := pass.kept_rows + kept_rows;
-    IF NOT is_over THEN
-        UPDATE webhook_retention SET keep = keep, last_id = looked[1], kept_rows = kept_rows;
-        RETURN;
-    END IF;
-    -- The more a full pass had to keep, the later the next one rereads it. The passes between begin where this ends.
-    IF kept_rows IS NOT NULL THEN
-        pass.full_due_at := moment + least(kept_rows / 10000, 24) * interval '1 hour';
-    END IF;
-    UPDATE webhook_retention
-       SET keep = keep, last_id = DEFAULT, kept_rows = 0, passed_id = fencepost_uuid7_floor(border),
-           due_at = moment + interval '1 hour', full_due_at = pass.full_due_at;
-    UPDATE webhook_retention r SET last_id = r.passed_id, kept_rows = NULL WHERE r.full_due_at > r.due_at;
+    is_over := webhook_advance_retention(
+        keep, moment, most, taken.range_end, reached => CASE WHEN NOT is_through THEN looked[1] END,
+        kept_rows => kept_rows, first_orphan => CASE WHEN is_oversized THEN gone[1] END);
 END $$;
-REVOKE ALL ON FUNCTION webhook_expire_events(keep interval, most integer, OUT events integer, OUT deliveries integer, OUT is_over boolean) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_expire_events(keep interval, most integer, OUT events integer, OUT deliveries integer, OUT is_over boolean) TO fencepost_worker;
 
 
 -- Deletes a batch of old trails whose deliveries are gone. Returns the pass's position, or NULL at its end.
 CREATE FUNCTION webhook_expire_trail(keep interval, most integer) RETURNS text
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     SET enable_bitmapscan TO 'off'
@@ -229,6 +298,7 @@ CREATE FUNCTION webhook_expire_trail(keep interval, most integer) RETURNS text
     SET enable_hashjoin TO 'off'
     SET enable_sort TO 'off'
     SET jit TO 'off'
+    SET lock_timeout TO '500ms'
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
@@ -286,5 +356,3 @@ BEGIN
     UPDATE webhook_retention r SET last_trail_id = next_id, trail_kept_rows = r.trail_kept_rows + kept;
     RETURN next_id;
 END $$;
-REVOKE ALL ON FUNCTION webhook_expire_trail(keep interval, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_expire_trail(keep interval, most integer) TO fencepost_worker;

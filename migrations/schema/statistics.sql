@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- Counts and duration histograms of each subscription, by minute and later by hour. The nil UUID stands for all.
 CREATE TABLE webhook_rollups (
@@ -19,24 +20,19 @@ CREATE TABLE webhook_rollups (
     fenced integer NOT NULL,
     cells integer[] NOT NULL,
     counts integer[] NOT NULL,
-    CONSTRAINT each_cell_has_its_count CHECK ((cardinality(cells) = cardinality(counts)))
+    CONSTRAINT each_cell_has_its_count CHECK ((cardinality(cells) = cardinality(counts))),
+    CONSTRAINT minutes_are_known CHECK ((minutes = ANY (ARRAY[1, 60])))
 )
 WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.05');
-ALTER TABLE webhook_rollups
-    ADD CONSTRAINT minutes_are_known CHECK ((minutes = ANY (ARRAY[1, 60]))) NOT VALID;
 ALTER TABLE ONLY webhook_rollups
     ADD CONSTRAINT webhook_rollups_pkey PRIMARY KEY (subscription_id, minutes, starts_at);
 CREATE INDEX webhook_rollups_hours ON webhook_rollups USING btree (date_bin('01:00:00'::interval, starts_at, '1970-01-01 00:00:00+00'::timestamp with time zone)) WHERE (minutes = 60);
 CREATE INDEX webhook_rollups_minutes ON webhook_rollups USING btree (starts_at) WHERE (minutes = 1);
 CREATE TRIGGER webhook_rollups_keep_totals AFTER DELETE ON webhook_rollups FOR EACH ROW WHEN (((old.minutes = 60) AND (old.subscription_id = '00000000-0000-0000-0000-000000000000'::uuid))) EXECUTE FUNCTION webhook_keep_totals();
 CREATE TRIGGER webhook_rollups_reopen AFTER INSERT OR UPDATE ON webhook_rollups FOR EACH ROW WHEN (((new.subscription_id = '00000000-0000-0000-0000-000000000000'::uuid) AND (new.minutes = 1))) EXECUTE FUNCTION webhook_reopen_half_hour();
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_rollups TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_rollups TO fencepost_dashboard;
-GRANT UPDATE (received, attempts, ended, retries, delivered, first_delivered, failed, lease_expiries, dead, replayed, discarded, fenced, cells, counts)
-    ON TABLE webhook_rollups TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_rollups AS
+CREATE VIEW @views@.webhook_rollups AS
  SELECT r.subscription_id,
     r.minutes,
     r.starts_at,
@@ -55,8 +51,7 @@ CREATE VIEW public_fencepost_tenant.webhook_rollups AS
     r.cells,
     r.counts
    FROM (webhook_rollups r
-     JOIN public_fencepost_tenant.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.starts_at >= s.tenant_since)))));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollups TO fencepost_tenant;
+     JOIN @views@.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.starts_at >= s.tenant_since)))));
 
 
 -- The same by day, week and four weeks, so that any period takes a few dozen rows. For all together, also the last day's half hours.
@@ -77,20 +72,15 @@ CREATE TABLE webhook_rollup_sums (
     discarded bigint NOT NULL,
     fenced bigint NOT NULL,
     cells integer[] NOT NULL,
-    counts bigint[] NOT NULL
+    counts bigint[] NOT NULL,
+    CONSTRAINT lengths_are_known CHECK ((minutes = ANY (ARRAY[30, 1440, 10080, 40320])))
 )
 WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.05');
-ALTER TABLE webhook_rollup_sums
-    ADD CONSTRAINT lengths_are_known CHECK ((minutes = ANY (ARRAY[30, 1440, 10080, 40320]))) NOT VALID;
 ALTER TABLE ONLY webhook_rollup_sums
     ADD CONSTRAINT webhook_rollup_sums_pkey PRIMARY KEY (subscription_id, minutes, starts_at);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_rollup_sums TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_rollup_sums TO fencepost_dashboard;
-GRANT UPDATE (received, attempts, ended, retries, delivered, first_delivered, failed, lease_expiries, dead, replayed, discarded, fenced, cells, counts)
-    ON TABLE webhook_rollup_sums TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_rollup_sums AS
+CREATE VIEW @views@.webhook_rollup_sums AS
  SELECT r.subscription_id,
     r.minutes,
     r.starts_at,
@@ -109,20 +99,18 @@ CREATE VIEW public_fencepost_tenant.webhook_rollup_sums AS
     r.cells,
     r.counts
    FROM (webhook_rollup_sums r
-     JOIN public_fencepost_tenant.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.starts_at >= s.tenant_since)))));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollup_sums TO fencepost_tenant;
+     JOIN @views@.webhook_subscriptions s ON (((s.id = r.subscription_id) AND ((s.tenant_since IS NULL) OR (r.starts_at >= s.tenant_since)))));
 
 
 -- Has a half hour summed again, and those after it, when one of its minutes changes.
 CREATE FUNCTION webhook_reopen_half_hour() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     UPDATE webhook_rollup_progress SET halves_upto = date_bin('30 minutes', NEW.starts_at, 'epoch') WHERE halves_upto > NEW.starts_at;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_reopen_half_hour() FROM PUBLIC;
 
 
 -- How far the trail has been counted.
@@ -150,20 +138,15 @@ CREATE TABLE webhook_rollup_progress (
 WITH (fillfactor='10');
 ALTER TABLE ONLY webhook_rollup_progress
     ADD CONSTRAINT webhook_rollup_progress_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_dashboard;
-GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto, halves_upto, summing, summed_id, expired_upto, outcomes_upto, outcomes_pending)
-    ON TABLE webhook_rollup_progress TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_rollup_progress AS
+CREATE VIEW @views@.webhook_rollup_progress AS
  SELECT as_of,
     begun_at,
     summed_upto,
     expired_upto,
     outcomes_since
    FROM webhook_rollup_progress;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_rollup_progress TO fencepost_tenant;
 
 
 -- Deliveries counted by outcome, at the time of their creation. The nil UUID stands for all, and '' for no tenant.
@@ -181,11 +164,9 @@ CREATE TABLE webhook_outcomes (
 WITH (fillfactor='70', autovacuum_vacuum_scale_factor='0.05');
 ALTER TABLE ONLY webhook_outcomes
     ADD CONSTRAINT webhook_outcomes_pkey PRIMARY KEY (minutes, starts_at, tenant, subscription_id);
-GRANT SELECT ON TABLE webhook_outcomes TO fencepost_dashboard;
-GRANT SELECT,DELETE ON TABLE webhook_outcomes TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_outcomes AS
+CREATE VIEW @views@.webhook_outcomes AS
  SELECT starts_at,
     minutes,
     tenant,
@@ -194,9 +175,8 @@ CREATE VIEW public_fencepost_tenant.webhook_outcomes AS
     totals
    FROM webhook_outcomes o
   WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
+           FROM @views@.webhook_subscriptions s
           WHERE (s.id = o.subscription_id)));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_outcomes TO fencepost_tenant;
 
 
 -- Whether deliveries of this type are counted. Tests are not, nor the news of a dead letter, which would add a success.
@@ -227,7 +207,7 @@ END $$;
 -- Counts the changes of outcome that these trail rows made. Only a first row, DELIVERED and DLQ can make one.
 CREATE FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET enable_sort TO 'on'
     SET enable_nestloop TO 'on'
@@ -254,7 +234,7 @@ BEGIN
         ),
         by_minute AS MATERIALIZED (
             SELECT coalesce(d.tenant, '') AS tenant, d.subscription_id, date_bin('1 minute', d.created_at, 'epoch') AS minute,
-                   sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
+                   sum(m.arrived)::int AS arrived, sum(m.failed)::int AS failed, sum(m.open)::int AS open
               FROM by_delivery m
              CROSS JOIN LATERAL (
                    SELECT d.tenant, d.subscription_id, d.created_at FROM webhook_deliveries d
@@ -270,25 +250,33 @@ BEGIN
                        AND (t.removed_at IS NOT NULL OR t.recreated_at IS NOT NULL AND t.recreated_at > (
                             SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = m.subscription_id))) IS NULL
         ),
-        by_slot AS (
-            SELECT l.starts_at, l.minutes, w.tenant, w.subscription_id,
+        -- A batch has many subscriptions, but few minutes.
+        places AS MATERIALIZED (
+            SELECT m.minute, l.starts_at, l.minutes,
                    CASE l.minutes WHEN 43200 THEN extract(month FROM m.minute AT TIME ZONE 'UTC') - 1
-                                  ELSE div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes) END::smallint AS slot,
-                   sum(m.arrived) AS arrived, sum(m.failed) AS failed, sum(m.open) AS open
-              FROM kept m
-             CROSS JOIN LATERAL (VALUES (m.tenant, m.subscription_id),
-                                        ('', '00000000-0000-0000-0000-000000000000')) AS w(tenant, subscription_id)
+                                  ELSE div(extract(epoch FROM m.minute - l.starts_at), 60 * l.minutes) END::smallint AS slot
+              FROM (SELECT DISTINCT minute FROM kept) m
              CROSS JOIN LATERAL (
                    VALUES (1, date_bin('10 minutes', m.minute, 'epoch'), (SELECT fencepost_now() - interval '27 hours')),
                           (60, date_trunc('day', m.minute, 'UTC'), (SELECT expired_upto - interval '24 hours' FROM webhook_rollup_progress)),
                           (1440, date_trunc('month', m.minute, 'UTC'), '-infinity'),
                           (43200, date_trunc('year', m.minute, 'UTC'), '-infinity')) AS l(minutes, starts_at, expired_upto)
              WHERE l.starts_at > l.expired_upto
-             GROUP BY 1, 2, 3, 4, 5
+        ),
+        by_slot AS (
+            SELECT p.starts_at, p.minutes, m.tenant, m.subscription_id, p.slot,
+                   sum(m.arrived)::int AS arrived, sum(m.failed)::int AS failed, sum(m.open)::int AS open
+              FROM (SELECT * FROM kept
+                    UNION ALL
+                    SELECT '', '00000000-0000-0000-0000-000000000000', k.minute,
+                           sum(k.arrived)::int, sum(k.failed)::int, sum(k.open)::int
+                      FROM kept k GROUP BY k.minute) m
+              JOIN places p ON p.minute = m.minute
+             GROUP BY 2, 1, 3, 4, 5
         ),
         running AS (
             SELECT s.starts_at, s.minutes, s.tenant, s.subscription_id, s.slot,
-                   ARRAY[sum(s.arrived) OVER so_far, sum(s.failed) OVER so_far, sum(s.open) OVER so_far]::bigint[] AS totals
+                   ARRAY[sum(s.arrived) OVER so_far, sum(s.failed) OVER so_far, sum(s.open) OVER so_far] AS totals
               FROM by_slot s
             WINDOW so_far AS (PARTITION BY s.minutes, s.starts_at, s.tenant, s.subscription_id ORDER BY s.slot)
         )
@@ -297,35 +285,45 @@ BEGIN
           FROM running r
          GROUP BY r.minutes, r.starts_at, r.tenant, r.subscription_id));
 END $$;
-REVOKE ALL ON FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) TO fencepost_worker;
 
 
 -- Adds rows of counts to the stored ones.
 CREATE FUNCTION webhook_add_outcomes(changes webhook_outcomes[]) RETURNS void
     LANGUAGE sql
+    SET enable_seqscan TO 'off'
+    SET enable_nestloop TO 'on'
+    SET enable_hashjoin TO 'off'
+    SET enable_mergejoin TO 'off'
     AS $$
-INSERT INTO webhook_outcomes AS o SELECT * FROM unnest(changes)
-    ON CONFLICT (minutes, starts_at, tenant, subscription_id) DO UPDATE
-   SET (slots, totals) = (
-       -- The slots before the first change stay as they are.
-       SELECT o.slots[:min(k.kept)] || array_agg(s.slot),
-              o.totals[:min(k.kept)] || array_agg(ARRAY[coalesce(o.totals[s.old][1], 0) + excluded.totals[s.new][1],
-                                                        coalesce(o.totals[s.old][2], 0) + excluded.totals[s.new][2],
-                                                        coalesce(o.totals[s.old][3], 0) + excluded.totals[s.new][3]])
-         FROM (SELECT width_bucket((excluded.slots[1] - 1)::smallint, o.slots) AS kept) k
-        CROSS JOIN LATERAL (
-              SELECT DISTINCT u.slot, width_bucket(u.slot, o.slots) AS old, width_bucket(u.slot, excluded.slots) AS new
-                FROM (SELECT unnest(o.slots[k.kept + 1:] || excluded.slots) AS slot) u
-               ORDER BY 1) s)
+SELECT pg_advisory_xact_lock(hashtextextended('webhook_outcomes', 0));
+MERGE INTO webhook_outcomes o
+USING unnest(changes) n
+   ON (o.minutes, o.starts_at, o.tenant, o.subscription_id) = (n.minutes, n.starts_at, n.tenant, n.subscription_id)
+ WHEN NOT MATCHED THEN INSERT VALUES (n.starts_at, n.minutes, n.tenant, n.subscription_id, n.slots, n.totals)
+ -- Most changes are to the last slot alone.
+ WHEN MATCHED AND n.slots = o.slots[cardinality(o.slots):] THEN UPDATE
+  SET totals[cardinality(o.slots)][1] = o.totals[cardinality(o.slots)][1] + n.totals[1][1],
+      totals[cardinality(o.slots)][2] = o.totals[cardinality(o.slots)][2] + n.totals[1][2],
+      totals[cardinality(o.slots)][3] = o.totals[cardinality(o.slots)][3] + n.totals[1][3]
+ WHEN MATCHED THEN UPDATE
+  SET (slots, totals) = (
+      -- The slots before the first change stay as they are.
+      SELECT o.slots[:min(k.kept)] || array_agg(s.slot),
+             o.totals[:min(k.kept)] || array_agg(ARRAY[coalesce(o.totals[s.old][1], 0) + n.totals[s.new][1],
+                                                       coalesce(o.totals[s.old][2], 0) + n.totals[s.new][2],
+                                                       coalesce(o.totals[s.old][3], 0) + n.totals[s.new][3]])
+        FROM (SELECT width_bucket((n.slots[1] - 1)::smallint, o.slots) AS kept) k
+       CROSS JOIN LATERAL (
+             SELECT DISTINCT u.slot, width_bucket(u.slot, o.slots) AS old, width_bucket(u.slot, n.slots) AS new
+               FROM (SELECT unnest(o.slots[k.kept + 1:] || n.slots) AS slot) u
+              ORDER BY 1) s)
 $$;
-REVOKE ALL ON FUNCTION webhook_add_outcomes(changes webhook_outcomes[]) FROM PUBLIC;
 
 
 -- Erases a removed tenant's counts, and takes them out of those for all.
 CREATE FUNCTION webhook_erase_outcomes() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET jit TO 'off'
     AS $$
@@ -355,7 +353,6 @@ BEGIN
     END LOOP;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_outcomes() FROM PUBLIC;
 
 
 -- The totals of expired rollups, so that Prometheus counters never fall.
@@ -377,14 +374,12 @@ CREATE TABLE webhook_forgotten_figures (
 );
 ALTER TABLE ONLY webhook_forgotten_figures
     ADD CONSTRAINT webhook_forgotten_figures_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_forgotten_figures TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_forgotten_figures TO fencepost_dashboard;
 
 
 -- Adds deleted rollups to those totals.
 CREATE FUNCTION webhook_keep_totals() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     UPDATE webhook_forgotten_figures f
@@ -395,7 +390,6 @@ BEGIN
            replayed = f.replayed + OLD.replayed, discarded = f.discarded + OLD.discarded, fenced = f.fenced + OLD.fenced;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_totals() FROM PUBLIC;
 
 
 -- Dead letters counted by subscription and cause, so that pages need not count them.
@@ -410,13 +404,9 @@ CREATE TABLE webhook_dead_groups (
 );
 ALTER TABLE ONLY webhook_dead_groups
     ADD CONSTRAINT webhook_dead_groups_pkey PRIMARY KEY (subscription_id, error, status);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_dead_groups TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_dead_groups TO fencepost_dashboard;
-GRANT UPDATE (count, first_at, last_at)
-    ON TABLE webhook_dead_groups TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_dead_groups AS
+CREATE VIEW @views@.webhook_dead_groups AS
  SELECT subscription_id,
     error,
     status,
@@ -425,10 +415,9 @@ CREATE VIEW public_fencepost_tenant.webhook_dead_groups AS
     last_at
    FROM webhook_dead_groups
   WHERE ((subscription_id IN ( SELECT webhook_subscriptions.id
-           FROM public_fencepost_tenant.webhook_subscriptions)) AND (NOT (EXISTS ( SELECT
-           FROM public_fencepost_tenant.webhook_subscriptions
+           FROM @views@.webhook_subscriptions)) AND (NOT (EXISTS ( SELECT
+           FROM @views@.webhook_subscriptions
           WHERE (webhook_subscriptions.tenant_since IS NOT NULL)))));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_dead_groups TO fencepost_tenant;
 
 
 -- When they were last counted, and when the next count is due.
@@ -441,13 +430,8 @@ CREATE TABLE webhook_dead_groups_counted (
 WITH (fillfactor='10');
 ALTER TABLE ONLY webhook_dead_groups_counted
     ADD CONSTRAINT webhook_dead_groups_counted_pkey PRIMARY KEY (is_only_row);
-GRANT SELECT ON TABLE webhook_dead_groups_counted TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_dead_groups_counted TO fencepost_dashboard;
-GRANT UPDATE (as_of, due_at)
-    ON TABLE webhook_dead_groups_counted TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_dead_groups_counted AS
+CREATE VIEW @views@.webhook_dead_groups_counted AS
  SELECT as_of
    FROM webhook_dead_groups_counted;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_dead_groups_counted TO fencepost_tenant;

@@ -1,11 +1,12 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- An endpoint, the events it receives, and how they are sent. A removed one stays for its history.
 --   tenant               NULL for events without a tenant, '*' for those of every tenant
---   event_type_patterns  event_types as LIKE patterns, unless it belongs to one tenant
---   tenant_patterns      the same if it does; they are found by tenant, and stay out of the others' indexes
---   former_types         its last 20 sets of patterns, for events that were published before an edit
---   off_at               since when it is off, which is a pause in which it matches no event
+--   event_type_patterns  event_types as LIKE patterns
+--   former_types         its last 20 sets of patterns, for events that were published before an edit; an empty one while it was off
+--   state                its deliveries wait while it is paused or off, and while it is off it matches no event
+--   off_at               since when it is off
 --   stop_cause           why it was last paused, turned off or removed; see fencepost/subscriptions/states.py
 --   off_periods          when it was off, with its event types then, and whether somebody gave up on what passed it by
 --   import_ids           its ids in the sender that it was imported from; empty if it had none there
@@ -20,7 +21,6 @@ CREATE TABLE webhook_subscriptions (
     endpoint_origin text NOT NULL,
     endpoint_masked text NOT NULL,
     event_types text[] DEFAULT '{*}'::text[] NOT NULL,
-    event_type_patterns text[] DEFAULT '{%}'::text[] NOT NULL,
     signature_scheme text DEFAULT 'standard'::text NOT NULL,
     signature_header text,
     headers_sealed bytea,
@@ -34,7 +34,6 @@ CREATE TABLE webhook_subscriptions (
     max_in_flight integer,
     rate_limit_per_second double precision,
     ordered boolean DEFAULT false NOT NULL,
-    state text DEFAULT 'active'::text NOT NULL,
     paused_reason text,
     paused_at timestamp with time zone,
     resumed_at timestamp with time zone,
@@ -43,7 +42,6 @@ CREATE TABLE webhook_subscriptions (
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     updated_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     tenant text COLLATE pg_catalog."C",
-    tenant_patterns text[],
     tenant_since timestamp with time zone,
     filter text,
     transform text,
@@ -59,7 +57,6 @@ CREATE TABLE webhook_subscriptions (
     certificate_expires_at timestamp with time zone,
     certificate_sealed bytea,
     types_since timestamp with time zone,
-    former_types jsonb,
     certificate_authority text,
     signature_algorithm text,
     signature_encoding text,
@@ -76,6 +73,9 @@ CREATE TABLE webhook_subscriptions (
     stop_cause text,
     off_periods jsonb,
     import_ids text[],
+    state text DEFAULT 'active'::text NOT NULL,
+    event_type_patterns text[] DEFAULT '{%}'::text[] NOT NULL,
+    former_types jsonb,
     version bigint DEFAULT 1 NOT NULL,
     metadata jsonb DEFAULT '{}'::jsonb NOT NULL,
     managed boolean DEFAULT false NOT NULL,
@@ -85,15 +85,16 @@ CREATE TABLE webhook_subscriptions (
     CONSTRAINT customer_limit_is_positive CHECK ((customer_max_in_flight > 0)),
     CONSTRAINT customer_rate_is_positive CHECK ((customer_rate_limit_per_second > (0)::double precision)),
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
-    CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
+    CONSTRAINT off_says_since CHECK (((state = 'off'::text) = (off_at IS NOT NULL))),
+    CONSTRAINT state_is_known CHECK ((state = ANY (ARRAY['active'::text, 'paused'::text, 'off'::text]))),
+    CONSTRAINT stopped_says_why CHECK (((state <> 'active'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
     CONSTRAINT webhook_subscriptions_backoff_cap_seconds_check CHECK ((backoff_cap_seconds > (0)::double precision)),
     CONSTRAINT webhook_subscriptions_max_attempts_check CHECK (((max_attempts >= 1) AND (max_attempts <= 1000))),
     CONSTRAINT webhook_subscriptions_name_check CHECK ((name <> ''::text)),
     CONSTRAINT webhook_subscriptions_rate_limit_per_second_check CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT webhook_subscriptions_retry_preset_check CHECK ((retry_preset = ANY (ARRAY['standard-webhooks'::text, 'three-days'::text]))),
-    CONSTRAINT webhook_subscriptions_signature_scheme_check CHECK ((signature_scheme = ANY (ARRAY['standard'::text, 'stripe'::text, 'prefixed'::text, 'ed25519'::text, 'github'::text, 'shopify'::text, 'svix'::text, 'custom'::text]))),
-    CONSTRAINT webhook_subscriptions_state_check CHECK ((state = ANY (ARRAY['active'::text, 'paused'::text])))
+    CONSTRAINT webhook_subscriptions_signature_scheme_check CHECK ((signature_scheme = ANY (ARRAY['standard'::text, 'stripe'::text, 'prefixed'::text, 'ed25519'::text, 'github'::text, 'shopify'::text, 'svix'::text, 'custom'::text])))
 );
 ALTER TABLE ONLY webhook_subscriptions
     ADD CONSTRAINT webhook_subscriptions_pkey PRIMARY KEY (id);
@@ -101,32 +102,27 @@ CREATE INDEX webhook_subscriptions_by_metadata ON webhook_subscriptions USING gi
 CREATE INDEX webhook_subscriptions_by_name ON webhook_subscriptions USING btree (name, id) WHERE (removed_at IS NULL);
 CREATE INDEX webhook_subscriptions_by_prefix ON webhook_subscriptions USING btree (lower(name) COLLATE "C") WHERE (removed_at IS NULL);
 CREATE INDEX webhook_subscriptions_certified ON webhook_subscriptions USING btree (certificate_expires_at) WHERE ((certificate_expires_at IS NOT NULL) AND (removed_at IS NULL));
-CREATE INDEX webhook_subscriptions_exact ON webhook_subscriptions USING gin (event_type_patterns) WITH (fastupdate=off) WHERE (removed_at IS NULL);
 CREATE INDEX webhook_subscriptions_filtered ON webhook_subscriptions USING btree (COALESCE(tenant, ''::text)) WHERE ((filter IS NOT NULL) AND (removed_at IS NULL));
 CREATE INDEX webhook_subscriptions_of_app ON webhook_subscriptions USING btree (id) WHERE fencepost_names_app_events(event_types);
 CREATE INDEX webhook_subscriptions_of_tenant ON webhook_subscriptions USING btree (tenant, id) WHERE (tenant IS NOT NULL);
-CREATE INDEX webhook_subscriptions_paused ON webhook_subscriptions USING btree (name, id) WHERE ((state = 'paused'::text) AND (removed_at IS NULL));
-CREATE INDEX webhook_subscriptions_retyped ON webhook_subscriptions USING btree (types_since) WHERE ((types_since IS NOT NULL) AND (tenant_patterns IS NULL));
+CREATE INDEX webhook_subscriptions_shared_exact ON webhook_subscriptions USING gin (event_type_patterns) WITH (fastupdate=off) WHERE (((tenant <> '*'::text) OR (removed_at IS NOT NULL) OR (state = 'off'::text)) IS NOT TRUE);
+CREATE INDEX webhook_subscriptions_shared_retyped ON webhook_subscriptions USING btree (types_since) WHERE (((tenant <> '*'::text) IS NOT TRUE) AND (types_since IS NOT NULL));
+CREATE INDEX webhook_subscriptions_shared_wild ON webhook_subscriptions USING btree (id) WHERE ((((tenant <> '*'::text) OR (removed_at IS NOT NULL) OR (state = 'off'::text)) IS NOT TRUE) AND fencepost_has_wildcard(event_type_patterns));
+CREATE INDEX webhook_subscriptions_stopped ON webhook_subscriptions USING btree (name, id) WHERE ((state = ANY (ARRAY['paused'::text, 'off'::text])) AND (removed_at IS NULL));
 CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree (id) WHERE ((COALESCE(tenant, '*'::text) = '*'::text) OR (tenant_since IS NOT NULL));
-CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
 CREATE TRIGGER webhook_subscriptions_bodies BEFORE INSERT OR UPDATE OF transform ON webhook_subscriptions FOR EACH ROW WHEN ((new.transform IS NOT NULL)) EXECUTE FUNCTION webhook_keep_bodies();
 CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, customer_max_in_flight, customer_rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
-CREATE TRIGGER webhook_subscriptions_off BEFORE UPDATE OF state, off_at, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_off();
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (fencepost_tenant() IS NOT NULL))) EXECUTE FUNCTION webhook_refuse_redirect();
 CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
 CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_added AFTER INSERT ON webhook_subscriptions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION webhook_tell_of_endpoint();
 CREATE CONSTRAINT TRIGGER webhook_subscriptions_tell_changed AFTER UPDATE ON webhook_subscriptions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN ((new.version <> old.version)) EXECUTE FUNCTION webhook_tell_of_endpoint();
-CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
-CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, tenant_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
+CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
+CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, state ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
 CREATE TRIGGER webhook_subscriptions_version BEFORE INSERT OR UPDATE ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_version();
-CREATE TRIGGER webhook_subscriptions_was_off BEFORE UPDATE OF state, off_at, event_types ON webhook_subscriptions FOR EACH ROW WHEN (((new.off_at IS DISTINCT FROM old.off_at) OR ((new.off_at IS NOT NULL) AND (new.event_types <> old.event_types)))) EXECUTE FUNCTION webhook_keep_off_periods();
-GRANT SELECT ON TABLE webhook_subscriptions TO fencepost_worker;
-GRANT SELECT,INSERT,UPDATE ON TABLE webhook_subscriptions TO fencepost_dashboard;
-GRANT UPDATE (state, paused_reason, paused_at, config_version, removed_at, updated_at, stop_cause)
-    ON TABLE webhook_subscriptions TO fencepost_worker;
+CREATE TRIGGER webhook_subscriptions_was_off BEFORE UPDATE OF state, event_types ON webhook_subscriptions FOR EACH ROW WHEN ((((new.state = 'off'::text) <> (old.state = 'off'::text)) OR ((new.state = 'off'::text) AND (new.event_types <> old.event_types)))) EXECUTE FUNCTION webhook_keep_off_periods();
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
+CREATE VIEW @views@.webhook_subscriptions AS
  SELECT id,
     name,
     endpoint_sealed,
@@ -156,7 +152,6 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     created_at,
     updated_at,
     tenant,
-    tenant_patterns,
     tenant_since,
     filter,
     transform,
@@ -197,8 +192,7 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
    FROM webhook_subscriptions
   WHERE ((tenant = fencepost_tenant()) AND ((removed_at < ( SELECT webhook_tenant_since() AS webhook_tenant_since)) IS NOT TRUE))
   WITH CASCADED CHECK OPTION;
-ALTER TABLE ONLY public_fencepost_tenant.webhook_subscriptions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
-GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_subscriptions TO fencepost_tenant;
+ALTER TABLE ONLY @views@.webhook_subscriptions ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 
 
 -- Encrypted signing secrets. Several are valid while a rotation overlaps.
@@ -215,11 +209,9 @@ ALTER TABLE ONLY webhook_signing_secrets
 CREATE INDEX webhook_signing_secrets_of ON webhook_signing_secrets USING btree (subscription_id, created_at DESC);
 ALTER TABLE ONLY webhook_signing_secrets
     ADD CONSTRAINT webhook_signing_secrets_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
-GRANT SELECT ON TABLE webhook_signing_secrets TO fencepost_worker;
-GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_signing_secrets TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_signing_secrets AS
+CREATE VIEW @views@.webhook_signing_secrets AS
  SELECT id,
     subscription_id,
     sealed,
@@ -229,13 +221,12 @@ CREATE VIEW public_fencepost_tenant.webhook_signing_secrets AS
    FROM webhook_signing_secrets
   WHERE fencepost_owns_subscription(subscription_id)
   WITH CASCADED CHECK OPTION;
-GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_signing_secrets TO fencepost_tenant;
 
 
--- Creates a subscription's tenant, moves its patterns to tenant_patterns, and refuses a change of tenant.
+-- Creates a subscription's tenant, and refuses a change of tenant.
 CREATE FUNCTION webhook_keep_tenant() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF OLD.tenant IS NOT NULL AND NEW.tenant IS DISTINCT FROM OLD.tenant THEN
@@ -245,60 +236,33 @@ BEGIN
     IF TG_OP = 'UPDATE' AND OLD.tenant IS NULL AND NEW.tenant IS NOT NULL THEN
         NEW.tenant_since := fencepost_now();
     END IF;
-    IF NEW.tenant <> '*' THEN
-        IF OLD.tenant IS NULL THEN   -- in a later edit, this would wait for a removal that waits for this row
-            INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
-        END IF;
-        NEW.tenant_patterns := coalesce(nullif(NEW.event_type_patterns, '{}'), NEW.tenant_patterns);
-        NEW.event_type_patterns := '{}';
+    -- In a later edit, this would wait for a removal that waits for this row.
+    IF OLD.tenant IS NULL AND NEW.tenant <> '*' THEN
+        INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_tenant() FROM PUBLIC;
 
 
--- Makes a subscription that is off match no event, and turns one off at a 410 if it has chosen that.
-CREATE FUNCTION webhook_keep_off() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    IF NEW.state = 'active' THEN
-        NEW.off_at := NULL;
-    ELSIF OLD.state = 'active' AND NEW.off_when_gone AND NEW.stop_cause = 'gone' THEN
-        NEW.off_at := NEW.paused_at;
-    END IF;
-    IF NEW.off_at IS NOT NULL THEN
-        NEW.event_type_patterns := '{(off)}';   -- no event type has parentheses
-    ELSIF OLD.off_at IS NOT NULL THEN
-        NEW.event_type_patterns := fencepost_patterns(NEW.event_types);
-    END IF;
-    RETURN NEW;
-END $$;
-REVOKE ALL ON FUNCTION webhook_keep_off() FROM PUBLIC;
-
-
--- Records the periods in which a subscription is off.
+-- Records the periods in which a subscription is off, and sets off_at.
 CREATE FUNCTION webhook_keep_off_periods() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
-    -- The fan-out goes by types_since when a subscription is turned on.
-    changed_at CONSTANT timestamptz := CASE WHEN OLD.off_at IS NULL THEN NEW.off_at
-                                            WHEN NEW.off_at IS NULL THEN NEW.types_since
-                                            ELSE fencepost_now() END;
+    -- The fan-out goes by types_since when a subscription is turned off or on. The trigger that sets it fires first.
+    changed_at CONSTANT timestamptz := CASE NEW.state WHEN OLD.state THEN fencepost_now() ELSE NEW.types_since END;
 BEGIN
-    IF OLD.off_at IS NOT NULL THEN
+    NEW.off_at := CASE NEW.state WHEN 'off' THEN coalesce(OLD.off_at, changed_at) END;
+    IF OLD.state = 'off' THEN
         NEW.off_periods := jsonb_set(NEW.off_periods, '{-1, until}', to_jsonb(changed_at));
     END IF;
-    IF NEW.off_at IS NOT NULL THEN
+    IF NEW.state = 'off' THEN
         NEW.off_periods := coalesce(NEW.off_periods, '[]')
                            || jsonb_build_object('since', changed_at, 'until', NULL, 'event_types', NEW.event_types);
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_off_periods() FROM PUBLIC;
 
 
 -- Turns a subscription's event types into LIKE patterns.
@@ -307,23 +271,23 @@ CREATE FUNCTION fencepost_patterns(event_types text[]) RETURNS text[]
     AS $$ SELECT ARRAY(SELECT regexp_replace(replace(t.glob, '_', '\_'), '\*+', '%', 'g') FROM unnest(event_types) AS t(glob)) $$;
 
 
--- Records the patterns that an edit replaces.
+-- Records the patterns that were in force until an edit, or until it was turned off or on.
 CREATE FUNCTION webhook_keep_former_types() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
-    patterns CONSTANT text[] := OLD.event_type_patterns || OLD.tenant_patterns;
+    took CONSTANT text[] := CASE OLD.state WHEN 'off' THEN '{}' ELSE OLD.event_type_patterns END;
+    takes CONSTANT text[] := CASE NEW.state WHEN 'off' THEN '{}' ELSE NEW.event_type_patterns END;
 BEGIN
-    IF patterns <> NEW.event_type_patterns || NEW.tenant_patterns THEN
+    IF took <> takes THEN
         NEW.types_since := fencepost_now();
         NEW.former_types := CASE WHEN jsonb_array_length(OLD.former_types) >= 20 THEN OLD.former_types - 0
                                  ELSE coalesce(OLD.former_types, '[]') END
-                            || jsonb_build_object('patterns', patterns, 'until', extract(epoch FROM NEW.types_since));
+                            || jsonb_build_object('patterns', took, 'until', extract(epoch FROM NEW.types_since));
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_former_types() FROM PUBLIC;
 
 
 -- Sets keeps_bodies.
@@ -334,13 +298,12 @@ BEGIN
     NEW.keeps_bodies := true;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_keep_bodies() FROM PUBLIC;
 
 
 -- Moves back the times that a fast clock left in the future. Once reached, they would keep events from endpoints.
 CREATE FUNCTION webhook_correct_future_times() RETURNS void
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     -- The true time is unknown. Take one well before every event that waits, also in a source or an open transaction.
@@ -352,7 +315,7 @@ BEGIN
        AND NOT EXISTS (SELECT FROM webhook_discard_rules r WHERE r.until > fencepost_now()) THEN
         RETURN;
     END IF;
-    early := (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 day' FROM webhook_outboxes o);
+    early := (SELECT least(fencepost_now(), min(o.created_at)) - interval '1 day' FROM webhook_tenant_outbox o);
     UPDATE webhook_subscriptions s
        SET created_at = CASE WHEN s.created_at > fencepost_now() THEN early ELSE s.created_at END,
            types_since = CASE WHEN s.types_since > fencepost_now() THEN early ELSE s.types_since END,
@@ -365,14 +328,12 @@ BEGIN
     UPDATE webhook_discard_rules r SET since = least(r.since, early), until = early
      WHERE r.state IN ('DONE', 'FAILED') AND r.until > fencepost_now();
 END $$;
-REVOKE ALL ON FUNCTION webhook_correct_future_times() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_correct_future_times() TO fencepost_worker;
 
 
 -- Refuses a tenant's change of URL that would redirect deliveries from before the subscription was its own.
 CREATE FUNCTION webhook_refuse_redirect() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF EXISTS (SELECT FROM webhook_deliveries d
@@ -383,13 +344,12 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_refuse_redirect() FROM PUBLIC;
 
 
 -- Refuses a subscription for a removed tenant. Its lock decides a race with the removal.
 CREATE FUNCTION webhook_refuse_removed_tenant() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF OLD.tenant IS NULL THEN
@@ -400,7 +360,6 @@ BEGIN
     END IF;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_refuse_removed_tenant() FROM PUBLIC;
 
 
 -- Returns why a subscription is paused, as far as the caller may know.

@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- A customer's name, limits, pause and removal. Publishing needs no row; it appears with the first subscription, token or setting. A link cannot change a fixed name. portal_contacts maps the application's users to their addresses.
 CREATE TABLE webhook_tenants (
@@ -13,12 +14,12 @@ CREATE TABLE webhook_tenants (
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     contacts text[] DEFAULT '{}'::text[] NOT NULL,
     features text[] DEFAULT '{}'::text[] NOT NULL,
-    told_reason text,
     former_features jsonb,
     name text,
     is_name_fixed boolean DEFAULT false NOT NULL,
     portal_contacts jsonb DEFAULT '{}'::jsonb NOT NULL,
     recreated_at timestamp with time zone,
+    is_reason_hidden boolean DEFAULT false NOT NULL,
     max_endpoints integer,
     CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT max_endpoints_is_a_count CHECK ((max_endpoints >= 0)),
@@ -39,11 +40,9 @@ ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_name;
 CREATE TRIGGER webhook_tenants_outcomes AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_erase_outcomes();
 CREATE TRIGGER webhook_tenants_removal AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_note_removal();
 CREATE TRIGGER webhook_tenants_sources AFTER UPDATE OF removed_at ON webhook_tenants FOR EACH ROW WHEN (((new.removed_at IS NOT NULL) AND (old.removed_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
-GRANT SELECT ON TABLE webhook_tenants TO fencepost_worker;
-GRANT SELECT,INSERT,UPDATE ON TABLE webhook_tenants TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_tenants AS
+CREATE VIEW @views@.webhook_tenants AS
  SELECT id,
     max_in_flight,
     rate_limit_per_second,
@@ -53,7 +52,7 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
     erased_at,
     created_at,
         CASE
-            WHEN (paused_reason = told_reason) THEN told_reason
+            WHEN (NOT is_reason_hidden) THEN paused_reason
             WHEN (paused_reason IS NOT NULL) THEN 'paused by an operator'::text
             ELSE NULL::text
         END AS paused_reason,
@@ -64,13 +63,12 @@ CREATE VIEW public_fencepost_tenant.webhook_tenants AS
     max_endpoints
    FROM webhook_tenants
   WHERE (id = fencepost_tenant());
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_tenants TO fencepost_tenant;
 
 
 -- Erases a removed tenant's name and portal contacts, and calls the next function.
 CREATE FUNCTION webhook_erase_name() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     PERFORM webhook_erase_from_records(OLD.id, 'infinity');
@@ -79,7 +77,6 @@ BEGIN
     NEW.portal_contacts := '{}';
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_name() FROM PUBLIC;
 
 
 -- Lists the replays and discards that a tenant made, or whose filter names it or one of its endpoints.
@@ -91,19 +88,17 @@ SELECT b.id
  WHERE b.tenant = whose OR b.filter -> 'tenant' ? whose
     OR b.filter -> 'sub' ?| ARRAY(SELECT s.id::text FROM webhook_subscriptions s WHERE s.tenant = whose)
 $$;
-REVOKE ALL ON FUNCTION webhook_list_bulk_actions_about(whose text) FROM PUBLIC;
 
 
 -- Erases the metadata of a removed tenant's endpoints, at the commit.
 CREATE FUNCTION webhook_erase_metadata() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     UPDATE webhook_subscriptions s SET metadata = '{}' WHERE s.tenant = NEW.id AND s.metadata <> '{}';
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_metadata() FROM PUBLIC;
 
 
 -- Erases its name and its people from endpoints, tokens, bulk actions, incidents, alerts and mail that are older than a time.
@@ -121,7 +116,7 @@ BEGIN
     UPDATE webhook_subscriptions s
        SET name = '(erased)', paused_reason = CASE WHEN s.paused_reason IS NOT NULL THEN '(erased)' END
      WHERE s.id = ANY (endpoints);
-    UPDATE webhook_tenant_tokens k SET name = '(erased)', created_by = fencepost_erased_actor(k.created_by)
+    UPDATE webhook_api_tokens k SET name = '(erased)', created_by = fencepost_erased_actor(k.created_by)
      WHERE k.tenant = whose AND k.created_at < until;
     UPDATE webhook_replays r
        SET created_by = fencepost_erased_actor(r.created_by), started_by = fencepost_erased_actor(r.started_by),
@@ -161,7 +156,6 @@ BEGIN
                       FROM jsonb_array_elements(m.items::jsonb) WITH ORDINALITY AS i(item, place))::json
      WHERE m.id = ANY (ARRAY(SELECT id FROM mentioning WHERE is_waiting));
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_from_records(whose text, until timestamp with time zone) FROM PUBLIC;
 
 
 -- The same for a batch of the audit log's entries by and about it. Returns the position, or NULL at the end.
@@ -180,7 +174,7 @@ BEGIN
         UNION
         SELECT o.id
           FROM (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = whose
-                UNION ALL SELECT k.id FROM webhook_tenant_tokens k WHERE k.tenant = whose
+                UNION ALL SELECT k.id FROM webhook_api_tokens k WHERE k.tenant = whose
                 UNION ALL SELECT webhook_list_bulk_actions_about(whose)) owned
          CROSS JOIN LATERAL (SELECT o.id FROM webhook_operator_actions o
                               WHERE o.target = owned.id::text AND o.id > after_id ORDER BY o.id LIMIT most) o
@@ -193,13 +187,12 @@ BEGIN
      WHERE o.id = ANY (entries) AND o.created_at < until AND (o.tenant = whose) IS NOT FALSE;
     RETURN entries[most];
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_from_audit_log(whose text, until timestamp with time zone, after_id bigint, most integer) FROM PUBLIC;
 
 
 -- The same for an entry that is written after the removal, such as that of a refused portal link.
 CREATE FUNCTION webhook_erase_late_entry() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     PERFORM FROM webhook_tenants t WHERE t.id = coalesce(NEW.tenant, NEW.target) AND t.removed_at IS NOT NULL;
@@ -215,14 +208,12 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_late_entry() FROM PUBLIC;
 
 
 -- Returns an actor without the name of its guest or token.
 CREATE FUNCTION fencepost_erased_actor(actor text) RETURNS text
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
     AS $$ SELECT regexp_replace(actor, '^(guest|token) .*', '\1 (erased)') $$;
-REVOKE ALL ON FUNCTION fencepost_erased_actor(actor text) FROM PUBLIC;
 
 
 -- Returns what replaces those of an entry's parameters that may hold somebody's own words.
@@ -233,38 +224,33 @@ SELECT coalesce((SELECT jsonb_object_agg(p.key, '(erased)') FROM jsonb_each(para
                   WHERE jsonb_typeof(p.value) IN ('string', 'array', 'object')
                     AND p.key <> ALL ('{event_id,event_ids,from_state,guest,role,scopes,tenant}')), '{}')
 $$;
-REVOKE ALL ON FUNCTION fencepost_erased_params(params jsonb) FROM PUBLIC;
 
 
 -- Returns whether an event's content is withheld from the bound tenant. It says nothing of other tenants' events.
 CREATE FUNCTION webhook_is_withheld(event uuid) RETURNS boolean
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN (SELECT true FROM webhook_withheld_events w WHERE w.event_id = event) IS NOT NULL
            AND ((SELECT e.tenant FROM webhook_events e WHERE e.id = event) <> fencepost_tenant()) IS NOT TRUE;
 END $$;
-REVOKE ALL ON FUNCTION webhook_is_withheld(event uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_is_withheld(event uuid) TO fencepost_tenant;
 
 
 -- Returns when the bound tenant was created, if a removed one had its id. Tenants' views show nothing older.
 CREATE FUNCTION webhook_tenant_since() RETURNS timestamp with time zone
     LANGUAGE plpgsql STABLE SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     RETURN (SELECT t.recreated_at FROM webhook_tenants t WHERE t.id = fencepost_tenant());
 END $$;
-REVOKE ALL ON FUNCTION webhook_tenant_since() FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_tenant_since() TO fencepost_tenant;
 
 
 -- Starts or stops the mail to the address in a portal login. Returns false if the tenant has too many, or the login may not.
 CREATE FUNCTION webhook_set_portal_contact(guest uuid, is_wanted boolean, most integer) RETURNS boolean
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 DECLARE
     person record;
@@ -291,8 +277,6 @@ BEGIN
     UPDATE webhook_tenants t SET portal_contacts = wanted WHERE t.id = person.id;
     RETURN true;
 END $$;
-REVOKE ALL ON FUNCTION webhook_set_portal_contact(guest uuid, is_wanted boolean, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_set_portal_contact(guest uuid, is_wanted boolean, most integer) TO fencepost_tenant;
 
 
 -- Whether a text may be stored as a tenant's id.
@@ -319,23 +303,16 @@ CREATE FUNCTION fencepost_owns_replay(uuid) RETURNS boolean
     AS $_$ SELECT EXISTS (SELECT FROM webhook_replays WHERE id = $1 AND tenant = fencepost_tenant()) $_$;
 
 
--- The schema of the tenants' views. Each has the name of a table or view, and is shown after it.
-CREATE SCHEMA public_fencepost_tenant;
-GRANT ALL ON SCHEMA public_fencepost_tenant TO fencepost_owner;
-GRANT USAGE ON SCHEMA public_fencepost_tenant TO fencepost_tenant;
-
-
 -- Creates the tenant of a new token or portal link, and skips the row if that tenant is removed.
 CREATE FUNCTION webhook_admit_tenant() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     INSERT INTO webhook_tenants (id) VALUES (NEW.tenant) ON CONFLICT DO NOTHING;
     PERFORM FROM webhook_tenants t WHERE t.id = NEW.tenant AND t.removed_at IS NULL FOR SHARE;
     RETURN CASE WHEN FOUND THEN NEW END;
 END $$;
-REVOKE ALL ON FUNCTION webhook_admit_tenant() FROM PUBLIC;
 
 
 -- How far the searches for a removed tenant's audit entries and events have come.
@@ -348,14 +325,12 @@ CREATE TABLE webhook_removals (
 ALTER TABLE ONLY webhook_removals
     ADD CONSTRAINT webhook_removals_pkey PRIMARY KEY (tenant);
 CREATE INDEX webhook_removals_scanning ON webhook_removals USING btree (tenant) WHERE (last_id IS NOT NULL);
-GRANT SELECT ON TABLE webhook_removals TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_removals TO fencepost_dashboard;
 
 
 -- Starts those searches.
 CREATE FUNCTION webhook_note_removal() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF NEW.removed_at IS NULL THEN
@@ -367,7 +342,6 @@ BEGIN
     ON CONFLICT (tenant) DO UPDATE SET last_id = excluded.last_id, last_action_id = excluded.last_action_id, ends_at = NULL;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_note_removal() FROM PUBLIC;
 
 
 -- The events of removed tenants that are still to be erased.
@@ -381,14 +355,12 @@ ALTER TABLE ONLY webhook_erasures
     ADD CONSTRAINT webhook_erasures_pkey PRIMARY KEY (event_id);
 CREATE INDEX webhook_erasures_due ON webhook_erasures USING btree (due_at);
 CREATE INDEX webhook_erasures_of_tenant ON webhook_erasures USING btree (tenant, due_at);
-GRANT SELECT ON TABLE webhook_erasures TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_erasures TO fencepost_dashboard;
 
 
 -- Adds the events that are fanned out after their tenant's removal.
 CREATE FUNCTION webhook_queue_erasures() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     INSERT INTO webhook_erasures (event_id, tenant)
@@ -397,13 +369,12 @@ BEGIN
     ON CONFLICT (event_id) DO UPDATE SET queued_at = excluded.queued_at, due_at = excluded.due_at;
     RETURN NULL;
 END $$;
-REVOKE ALL ON FUNCTION webhook_queue_erasures() FROM PUBLIC;
 
 
 -- Advances the search and erases one batch. Returns whether more is due.
 CREATE FUNCTION webhook_erase_removed(whose text, most integer) RETURNS boolean
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     SET lock_timeout TO '200ms'
     SET enable_seqscan TO 'off'
     SET enable_sort TO 'off'
@@ -444,7 +415,7 @@ BEGIN
                 ORDER BY q.due_at LIMIT most) b);
 
     -- Keys do not wait for deliveries: once the tenant is created again, they would swallow its new events.
-    DELETE FROM webhook_tenant_idempotency_keys k USING webhook_events e
+    DELETE FROM webhook_idempotency_keys k USING webhook_events e
      WHERE e.id = ANY (scanned || due) AND k.key = e.idempotency_key AND k.tenant = e.tenant AND k.event_id = e.id;
     UPDATE webhook_events e SET idempotency_key = NULL WHERE e.id = ANY (scanned || due) AND e.idempotency_key IS NOT NULL;
 
@@ -486,6 +457,3 @@ BEGIN
     END IF;
     RETURN scanned_to IS NOT NULL OR EXISTS (SELECT FROM webhook_erasures q WHERE q.tenant = whose AND q.due_at <= moment);
 END $$;
-REVOKE ALL ON FUNCTION webhook_erase_removed(whose text, most integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_erase_removed(whose text, most integer) TO fencepost_worker;
-GRANT ALL ON FUNCTION webhook_erase_removed(whose text, most integer) TO fencepost_dashboard;

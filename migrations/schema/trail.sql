@@ -1,4 +1,5 @@
--- Written by `make docs`, for reading. To change the schema, add a migration.
+-- Written by `make docs`, and installed in a new database. To change it, add a migration.
+-- @schema@ is the installation's schema, and @views@ that of the tenants' views. The rights are in grants.toml.
 
 -- Unfinished deliveries that left for another database before 0.9.0. Their trail stays, and `fencepost verify` must not miss them.
 CREATE TABLE webhook_departures (
@@ -7,12 +8,9 @@ CREATE TABLE webhook_departures (
 );
 ALTER TABLE ONLY webhook_departures
     ADD CONSTRAINT webhook_departures_pkey PRIMARY KEY (delivery_id, seq);
-GRANT SELECT ON TABLE webhook_departures TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_departures TO fencepost_dashboard;
 
 
 -- The trail: one immutable row for each step of a delivery.
--- After an upgrade from 0.4.0, a large one stays partitioned until the rows of its daily partitions have expired.
 CREATE TABLE webhook_delivery_attempts (
     delivery_id uuid NOT NULL,
     seq integer NOT NULL,
@@ -25,11 +23,10 @@ CREATE TABLE webhook_delivery_attempts (
     detail jsonb,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     written_in bigint DEFAULT ((pg_current_xact_id())::text)::bigint,
+    CONSTRAINT trail_state_known CHECK ((state = ANY (webhook_states('trail'::text)))),
     CONSTRAINT webhook_delivery_attempts_seq_check CHECK ((seq >= 1))
 )
 WITH (autovacuum_vacuum_scale_factor='0.05');
-ALTER TABLE webhook_delivery_attempts
-    ADD CONSTRAINT trail_state_known CHECK ((state = ANY (webhook_states('trail'::text)))) NOT VALID;
 ALTER TABLE ONLY webhook_delivery_attempts
     ADD CONSTRAINT webhook_delivery_attempts_pkey PRIMARY KEY (delivery_id, seq);
 CREATE INDEX webhook_delivery_attempts_new ON webhook_delivery_attempts USING brin (created_at) WITH (autosummarize='on');
@@ -38,11 +35,9 @@ CREATE TRIGGER webhook_trail_append_only AFTER DELETE OR UPDATE ON webhook_deliv
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
 CREATE TRIGGER webhook_trail_no_truncate BEFORE TRUNCATE ON webhook_delivery_attempts FOR EACH STATEMENT EXECUTE FUNCTION webhook_refuse_change();
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_no_truncate;
-GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_delivery_attempts TO fencepost_worker;
-GRANT SELECT,INSERT ON TABLE webhook_delivery_attempts TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_delivery_attempts AS
+CREATE VIEW @views@.webhook_delivery_attempts AS
  SELECT delivery_id,
     seq,
     state,
@@ -67,32 +62,31 @@ CREATE VIEW public_fencepost_tenant.webhook_delivery_attempts AS
                FROM jsonb_each(a.detail) jsonb_each(key, value)
               WHERE (jsonb_each.key = ANY ('{attempt,method,url,class,reason,delay_ms,due_at,waited_for,tenant_wait,published_at,reused,dns_ms,connect_ms,tls_ms,first_byte_ms}'::text[])))
             WHEN ((detail ->> 'operator'::text) IN ( SELECT o.actor
-               FROM public_fencepost_tenant.webhook_operator_actions o
+               FROM @views@.webhook_operator_actions o
               WHERE ((o.target = (a.detail ->> 'replay_id'::text)) AND (o.outcome = 'done'::text)))) THEN detail
             WHEN (((detail ->> 'operator'::text), COALESCE((detail ->> 'reason'::text), ''::text)) IN ( SELECT o.actor,
                 COALESCE((o.params ->> 'reason'::text), ''::text) AS "coalesce"
-               FROM public_fencepost_tenant.webhook_operator_actions o
+               FROM @views@.webhook_operator_actions o
               WHERE (o.target = (a.delivery_id)::text)
             UNION ALL
              SELECT o.actor,
                 r.reason
-               FROM (public_fencepost_tenant.webhook_discards r
-                 JOIN public_fencepost_tenant.webhook_operator_actions o ON ((o.target = (r.id)::text))))) THEN (detail - 'replay_id'::text)
+               FROM (@views@.webhook_discards r
+                 JOIN @views@.webhook_operator_actions o ON ((o.target = (r.id)::text))))) THEN (detail - 'replay_id'::text)
             WHEN (detail @> '{"reason": "the endpoint is back", "operator": "a worker"}'::jsonb) THEN (detail || '{"operator": "an operator"}'::jsonb)
             ELSE jsonb_strip_nulls(jsonb_build_object('operator', 'an operator', 'waited_for', (detail -> 'waited_for'::text)))
         END AS detail
    FROM webhook_delivery_attempts a
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_deliveries d
+           FROM @views@.webhook_deliveries d
           WHERE (d.id = a.delivery_id));
-CREATE TRIGGER webhook_trail_own INSTEAD OF INSERT ON public_fencepost_tenant.webhook_delivery_attempts FOR EACH ROW EXECUTE FUNCTION webhook_add_to_own_trail();
-GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_delivery_attempts TO fencepost_tenant;
+CREATE TRIGGER webhook_trail_own INSTEAD OF INSERT ON @views@.webhook_delivery_attempts FOR EACH ROW EXECUTE FUNCTION webhook_add_to_own_trail();
 
 
 -- Refuses to update or truncate the trail, and to delete that of an existing delivery.
 CREATE FUNCTION webhook_refuse_change() RETURNS trigger
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     IF TG_OP = 'DELETE' THEN
@@ -131,7 +125,7 @@ $$;
 -- Lets a tenant's view insert trail rows, for its own deliveries only.
 CREATE FUNCTION webhook_add_to_own_trail() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
+    SET search_path TO @schema@, pg_temp
     AS $$
 BEGIN
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
@@ -142,7 +136,6 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-REVOKE ALL ON FUNCTION webhook_add_to_own_trail() FROM PUBLIC;
 
 
 -- Late writes that fencing refused. They are not part of the trail.
@@ -164,11 +157,9 @@ CREATE INDEX webhook_fenced_writes_noted ON webhook_fenced_writes USING btree (n
 CREATE INDEX webhook_fenced_writes_written ON webhook_fenced_writes USING btree (written_in);
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_fenced_writes FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_fenced_writes_id_seq');
 ALTER TABLE webhook_fenced_writes ENABLE REPLICA TRIGGER webhook_sequence;
-GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_fenced_writes TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_fenced_writes TO fencepost_dashboard;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_fenced_writes AS
+CREATE VIEW @views@.webhook_fenced_writes AS
  SELECT id,
     delivery_id,
     worker_id,
@@ -179,7 +170,6 @@ CREATE VIEW public_fencepost_tenant.webhook_fenced_writes AS
     written_in
    FROM webhook_fenced_writes
   WHERE false;
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_fenced_writes TO fencepost_tenant;
 
 
 -- Numbers them.
