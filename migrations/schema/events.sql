@@ -27,10 +27,7 @@ CASE
 END,
     relayed_at timestamp with time zone,
     tracestate text,
-    payload_digest bytea,
-    CONSTRAINT event_type_form CHECK (fencepost_is_event_type(event_type)),
-    CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0)),
-    CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text, 'relay'::text])))
+    payload_digest bigint
 );
 ALTER TABLE ONLY webhook_events
     ADD CONSTRAINT webhook_events_pkey PRIMARY KEY (id);

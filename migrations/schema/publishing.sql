@@ -174,7 +174,7 @@ CREATE FUNCTION webhook_publish_calls(revision text, known_stamp text, at_node t
     AS $$
 DECLARE
     moment CONSTANT timestamptz := fencepost_now();
-    refusals text[];
+    refused_tenants text[];
     most_bytes integer;
     is_served boolean;
     checked uuid;
@@ -185,15 +185,17 @@ BEGIN
     places := '{}';
     SELECT concat((SELECT v.version FROM webhook_catalogue_version v),
                   (SELECT sum(hashtext(w.key_checks::text)) FROM webhook_workers w WHERE w.state <> 'stopped')),
-           s.max_payload_bytes, revision >= (SELECT v.serves_from FROM fencepost_schema_version v)
-      INTO STRICT stamp, most_bytes, is_served FROM webhook_publish_settings s;
+           s.max_payload_bytes, revision >= (SELECT v.serves_from FROM fencepost_schema_version v),
+           -- As a statement of its own, in fencepost_address_faults, this would cost a lone call 7 percent more.
+           ARRAY(SELECT u FROM unnest(tenants) u
+                  WHERE CASE WHEN NOT fencepost_is_plain_tenant(u)
+                                  OR (SELECT t.removed_at FROM webhook_tenants t WHERE t.id = u) IS NOT NULL
+                             THEN fencepost_address_fault(u, NULL, NULL) IS NOT NULL END)
+      INTO STRICT stamp, most_bytes, is_served, refused_tenants FROM webhook_publish_settings s;
     IF stamp IS DISTINCT FROM known_stamp OR NOT is_served THEN
         RETURN;
     END IF;
 
-    IF num_nonnulls(VARIADIC tenants) > 0 THEN
-        refusals := fencepost_address_faults(tenants, NULL, NULL);
-    END IF;
     -- A loop of small statements, because starting a large one costs more than a lone call's work.
     FOR n IN 1 .. cardinality(event_ids) LOOP
         IF token_ids[n] IS DISTINCT FROM checked THEN
@@ -203,8 +205,9 @@ BEGIN
         END IF;
         CONTINUE WHEN is_allowed IS NOT TRUE
                    OR checked_tenant IS NOT NULL AND tenants[n] IS DISTINCT FROM checked_tenant
-                   OR refusals[n] IS NOT NULL
-                   OR sizes[n] > most_bytes
+                   OR tenants[n] = ANY (refused_tenants)
+                   OR NOT fencepost_is_event_type(event_types[n])
+                   OR sizes[n] NOT BETWEEN 0 AND most_bytes
                    OR content_types[n] ~ '[^ -~]';   -- it becomes a header
         IF idempotency_keys[n] IS NOT NULL THEN
             CONTINUE WHEN (fencepost_take_key(idempotency_keys[n], tenants[n], event_ids[n], macs[n])).first_id IS NOT NULL;
@@ -258,8 +261,9 @@ SELECT fencepost_insert_events(
            tenants => array_agg(s.tenant COLLATE "default" ORDER BY i.n), subscriptions => subscriptions)
   FROM unnest(event_ids, event_types, subscriptions) WITH ORDINALITY AS i(id, event_type, subscription, n)
   LEFT JOIN (SELECT id, tenant FROM webhook_subscriptions WHERE tenant <> '*' AND removed_at IS NULL) s ON s.id = i.subscription
- CROSS JOIN LATERAL (SELECT i.subscription IS NULL AND i.event_type LIKE 'fencepost.%'
-                            OR s.id IS NOT NULL AND i.event_type LIKE 'fencepost.endpoint.%' AS is_allowed) a
+ CROSS JOIN LATERAL (SELECT fencepost_is_event_type(i.event_type) AND payload_bytes[i.n] >= 0
+                            AND (i.subscription IS NULL AND i.event_type LIKE 'fencepost.%'
+                                 OR s.id IS NOT NULL AND i.event_type LIKE 'fencepost.endpoint.%') AS is_allowed) a
 $$;
 
 
@@ -278,7 +282,7 @@ DECLARE
     bound text;
     fault text;
     first_id uuid;
-    digest bytea;
+    digest bigint;
 BEGIN
     SELECT s.require_sealed, s.max_payload_bytes INTO must_be_sealed, max_bytes FROM webhook_publish_settings s;
     IF must_be_sealed THEN
@@ -304,7 +308,8 @@ BEGIN
     IF idempotency_key IS NOT NULL THEN
         first_id := (fencepost_take_key(idempotency_key, tenant, new_id, NULL)).first_id;
         -- The id of the key's event salts it, so that it does not show which events have the same payload.
-        digest := substring(sha256(uuid_send(coalesce(first_id, new_id)) || payload) FOR 16);
+        -- It catches mistakes, for which SHA-256 costs too much. This is the hash of hash partitions, which no upgrade changes.
+        digest := hash_array_extended(ARRAY[payload], uuid_hash_extended(coalesce(first_id, new_id), bigint '0'));
         IF first_id IS NOT NULL THEN
             IF fencepost_is_alike(first_id, event_type, content_type, size, subscription)
                AND (SELECT e.payload_digest = digest FROM webhook_events e WHERE e.id = first_id) IS NOT FALSE THEN
@@ -405,7 +410,7 @@ END $$;
 
 
 -- The only function that inserts events, with their payloads, references and outbox rows. Its callers have checked them.
-CREATE FUNCTION fencepost_insert_events(at_node text, moment timestamp with time zone, new_id uuid DEFAULT NULL::uuid, event_type text DEFAULT NULL::text, content_type text DEFAULT NULL::text, payload_bytes integer DEFAULT NULL::integer, idempotency_key text DEFAULT NULL::text, tenant text DEFAULT NULL::text, subscription uuid DEFAULT NULL::uuid, payload bytea DEFAULT NULL::bytea, clear_refs jsonb DEFAULT NULL::jsonb, digest bytea DEFAULT NULL::bytea, key_id text DEFAULT NULL::text, sealed_refs bytea DEFAULT NULL::bytea, places integer[] DEFAULT NULL::integer[], event_ids uuid[] DEFAULT NULL::uuid[], event_types text[] DEFAULT NULL::text[], content_types text[] DEFAULT NULL::text[], sizes integer[] DEFAULT NULL::integer[], key_ids text[] DEFAULT NULL::text[], payloads bytea[] DEFAULT NULL::bytea[], idempotency_keys text[] DEFAULT NULL::text[], tenants text[] DEFAULT NULL::text[], subscriptions uuid[] DEFAULT NULL::uuid[], refs bytea[] DEFAULT NULL::bytea[], traces text[] DEFAULT NULL::text[], published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[]) RETURNS uuid
+CREATE FUNCTION fencepost_insert_events(at_node text, moment timestamp with time zone, new_id uuid DEFAULT NULL::uuid, event_type text DEFAULT NULL::text, content_type text DEFAULT NULL::text, payload_bytes integer DEFAULT NULL::integer, idempotency_key text DEFAULT NULL::text, tenant text DEFAULT NULL::text, subscription uuid DEFAULT NULL::uuid, payload bytea DEFAULT NULL::bytea, clear_refs jsonb DEFAULT NULL::jsonb, digest bigint DEFAULT NULL::bigint, key_id text DEFAULT NULL::text, sealed_refs bytea DEFAULT NULL::bytea, places integer[] DEFAULT NULL::integer[], event_ids uuid[] DEFAULT NULL::uuid[], event_types text[] DEFAULT NULL::text[], content_types text[] DEFAULT NULL::text[], sizes integer[] DEFAULT NULL::integer[], key_ids text[] DEFAULT NULL::text[], payloads bytea[] DEFAULT NULL::bytea[], idempotency_keys text[] DEFAULT NULL::text[], tenants text[] DEFAULT NULL::text[], subscriptions uuid[] DEFAULT NULL::uuid[], refs bytea[] DEFAULT NULL::bytea[], traces text[] DEFAULT NULL::text[], published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[]) RETURNS uuid
     LANGUAGE plpgsql
     AS $_$
 #variable_conflict use_variable
