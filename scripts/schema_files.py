@@ -77,6 +77,7 @@ def write() -> None:
         path.unlink()
     for path, text in current.items():
         path.write_text(text, encoding="utf-8")
+    baseline.read_statements.cache_clear()
 
 
 def by_subject(entries: list[Entry], subjects: Subjects) -> dict[str, str]:

@@ -62,9 +62,19 @@ FAULTS: Final = [
         )
         for what, file, right, wrong in (
             ("copies a key that is being deleted", "versions/0145_keys.py", " FOR SHARE", ""),
-            ("copies no new key", "sql/0145_mirror_keys.sql", "AFTER INSERT OR", "AFTER"),
+            (
+                "copies no new key",
+                "sql/0145_mirror_keys.sql",
+                "mirror AFTER INSERT OR",
+                "mirror AFTER",
+            ),
             ("moves events beside a fan-out", "versions/0146_outbox.py", "_xact_lock", "_unlock"),
-            ("drops late events", "sql/0146_forward_outbox.sql", "BEFORE INSERT", "BEFORE UPDATE"),
+            (
+                "drops late events",
+                "sql/0146_forward_outbox.sql",
+                "INSERT ON webhook_outbox",
+                "UPDATE ON webhook_outbox",
+            ),
             (
                 "drops what an open transaction may still use",
                 "versions/0150_shut_out.py",
@@ -1205,8 +1215,8 @@ FAULTS: Final = [
             ("ignores the bound tenant", "true), '') = '')", "true), '') >= '')", _AS_BEFORE),
             (
                 "is acknowledged before it is on disk",
-                "current_setting('synchronous_commit') = 'off'",
-                "false",
+                "IF current_setting('synchronous_commit') = 'off'",
+                "IF false",
                 ("tests/publishing/test_durability.py",),
             ),
         )

@@ -45,6 +45,7 @@ _TESTS_BY_SQL_FILE: Final = {
         "tests/worker/sending/leases/test_settlements.py",
     ),
     "events.sql": ("tests/history/test_erasure.py",),
+    "retention.sql": ("tests/history/test_retention_batches.py",),
     "bodies.sql": ("tests/expressions/test_sending.py",),
     "finished.sql": _RELAY,
     "outbox.sql": (*_RELAY, "tests/relay/test_turns.py"),

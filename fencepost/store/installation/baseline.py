@@ -58,7 +58,7 @@ def list_names(*, of_functions: bool) -> set[str]:
     """Return the names of our functions, or else of our tables, views and sequences."""
     return {
         created["name"].removeprefix(f"{VIEWS}.")
-        for created in map(_CREATE_PATTERN.match, _read_statements())
+        for created in map(_CREATE_PATTERN.match, read_statements())
         if created and (created["kind"] == "FUNCTION") == of_functions
     }
 
@@ -90,7 +90,7 @@ def _order_statements() -> Iterator[str]:
     """
     definitions: dict[str, list[str]] = defaultdict(list)
     others = []
-    for statement in _read_statements():
+    for statement in read_statements():
         if name := _name_defined_by(statement):
             definitions[name].append(statement)
         else:
@@ -116,7 +116,8 @@ def _list_mentions(statements: list[str]) -> list[str]:
 
 
 @cache
-def _read_statements() -> list[str]:
+def read_statements() -> list[str]:
+    """Return the files' statements, in the order for reading."""
     return [
         statement[0]
         for file in _list_files("schema/*.sql")

@@ -167,7 +167,7 @@ def test_an_event_counts_as_encrypted_only_after_its_fan_out(db, worker, compres
     assert not get_event(db, event).is_encrypted
     worker()()
     assert get_event(db, event).is_encrypted
-    assert (db.execute(read_version).fetchone() == version) is compress
+    assert db.execute(read_version).fetchone() == version
 
 
 @pytest.mark.parametrize("statistics", ["none", "empty", "fresh"])

@@ -348,7 +348,13 @@ def test_a_draining_worker_leases_nothing(db, worker, send, endpoint_keyring):
 
 @pytest.mark.parametrize(
     ("events", "ordered", "status", "is_woken"),
-    [(1, False, 200, False), (1, False, 503, True), (3, False, 200, True), (2, True, 200, True)],
+    [
+        (1, False, 200, False),
+        (1, False, 503, True),
+        (3, False, 200, True),
+        (2, True, 200, False),  # its success leases the next
+        (2, True, 400, True),
+    ],
 )
 def test_a_response_wakes_the_claim_only_if_something_may_wait(
     db, worker, send, endpoint_keyring, events, ordered, status, is_woken
