@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from fencepost.store.access.identities import create_token
-from fencepost.store.schema import head_revision
+from fencepost.store.schema_version import head_revision
 
 TYPE, SIZE = "%(type)s::text", "%(size)s::integer"
 ONE = f"gen_random_uuid(), {TYPE}, 'a/b', NULL, {SIZE}, 'k', 'xx', NULL, 'node'"
