@@ -113,6 +113,7 @@ def _enter(namespace: IO[str]) -> None:
 # A proxy between a program and PostgreSQL
 
 _READY = b"Z\x00\x00\x00\x05I"
+_PREPARED = b"1\x00\x00\x00\x04" + _READY  # the answer to a statement that has not run yet
 """ReadyForQuery outside a transaction, which means everything before it is committed."""
 
 
@@ -184,7 +185,7 @@ class Line:
         with contextlib.suppress(OSError):
             while piece := server.recv(1 << 20):
                 end = (end + piece)[-len(_READY) :]
-                if not lost:
+                if not lost or piece == _PREPARED:
                     client.sendall(piece)
                 elif end == _READY:
                     self.severed += lost
