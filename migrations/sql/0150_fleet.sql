@@ -1,7 +1,4 @@
 -- `migrate` has refused a fleet, so these tables hold nothing that an installation needs.
--- Nearly every statement of a worker reads the subscriptions. With that lock first, few can hold another that we need.
-LOCK TABLE webhook_subscriptions, webhook_tenants IN ACCESS EXCLUSIVE MODE;
-
 -- CASCADE also drops the tenants' views of them, and the triggers of a node that once left its fleet.
 DROP VIEW webhook_obstacles CASCADE;
 DROP VIEW webhook_waiting_for_copies;

@@ -22,8 +22,7 @@ DROP VIEW webhook_outboxes;
 DROP VIEW webhook_tenant_idempotency_keys;
 DROP INDEX webhook_tenant_idempotency_keys_of_tenant;
 
--- The sequence goes with its table, so a new one continues it. Nobody draws from it while these and the tenants are locked.
-LOCK webhook_outbox, webhook_tenant_outbox;
+-- The sequence goes with its table, so a new one continues it. Nobody draws from it while the outboxes and the tenants are locked.
 SELECT set_config('fencepost.next_position', nextval('webhook_outbox_id_seq')::text, true);
 ALTER TABLE webhook_tenant_outbox ALTER id DROP DEFAULT;
 DROP TABLE webhook_outbox;

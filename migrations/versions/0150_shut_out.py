@@ -1,9 +1,8 @@
 """The last step to 0.9.0: it shuts out earlier workers and dashboards, and drops what they used.
 
-Locks: ACCESS EXCLUSIVE on subscriptions, tenants, tokens, sessions, workers, bulk actions, the
-environment and their views, on the view of the rollups' progress, on retention's row, and at the
-end on events, the outboxes and the idempotency keys, for catalog changes. Publishers wait
-meanwhile, at a lock on their settings.
+Locks: ACCESS EXCLUSIVE on subscriptions, tenants, events, the outboxes, idempotency keys, tokens,
+sessions, workers, bulk actions, a few small tables and their views, for catalog changes. Workers
+and then publishers wait meanwhile, as ``0150_locks.sql`` explains.
 """
 
 from alembic import context
@@ -20,11 +19,11 @@ def upgrade() -> None:
     # A publisher must not be left inside a function that names what is dropped here. So earlier
     # revisions replace such functions, and their callers are waited for.
     wait_for_open_transactions(execute_sql(), context.config.attributes["patience"])
-    execute_sql("0150_retention.sql")
     execute_sql().execute("SELECT webhook_mask_new_trails()")
     execute_sql("0150_retry_statuses.sql")
     execute_sql("0150_errors.sql")
-    execute_sql("0150_publishers.sql")
+    execute_sql("0150_locks.sql")
+    execute_sql("0150_retention.sql")
     execute_sql("0150_fan_out.sql")
     execute_sql("0150_publishing.sql")
     execute_sql("0150_functions.sql", "0150_fleet.sql", "0150_transactions.sql")

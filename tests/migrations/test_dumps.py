@@ -50,6 +50,8 @@ def check_history_is_unchanged(before, after):
             elif old.get("max_attempts") == 5 and old["next_attempt_at"]:
                 assert new["max_attempts"] in {24, 1000}  # it gets three days
                 old["max_attempts"] = new["max_attempts"]
+            if table == "webhook_events":
+                old["sealed_by"] = old["sealed_by"] or "fan-out"  # it was still waiting for that
             fields = old.get("params") or old.get("detail") or {}
             for name in {"url", "endpoint_masked"} & fields.keys():
                 fields[name] = mask_url(fields[name])  # the path counts as secret

@@ -1223,7 +1223,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the last step of an upgrade deadlocks with a publisher",
-        "migrations/sql/0150_publishers.sql",
+        "migrations/sql/0150_locks.sql",
         ", webhook_publish_settings;",
         ";",
         ("tests/migrations/test_merged_tables.py",),
