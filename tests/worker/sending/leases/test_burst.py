@@ -119,7 +119,11 @@ def test_turn_size_grows_with_database_latency_but_ignores_an_outlier():
 
 
 @pytest.mark.slow
-def test_a_quiet_tenant_goes_between_the_short_batches_of_a_burst_in_the_outbox(site, clock):
+def test_a_quiet_tenant_goes_between_the_short_batches_of_a_burst_in_the_outbox(
+    site, clock, monkeypatch
+):
+    # A share's renewal comes by the clock, whatever the batch holds.
+    monkeypatch.setattr("fencepost.worker.sending.buckets.RENEWAL_SECONDS", 60)
     fan_out = site.worker.steps["fanout"]
     count = "SELECT count(*) FROM webhook_tenant_outbox"
     clock.round_trip = 0.02
