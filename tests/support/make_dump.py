@@ -50,7 +50,7 @@ REASON = "--reason=for the dump"
 STOPPED = "SELECT FROM webhook_subscriptions WHERE state <> 'active'"
 INCIDENTS = "SELECT FROM webhook_incidents WHERE opened_at IS NOT NULL"
 UNFINISHED = """
-    SELECT FROM webhook_outboxes
+    SELECT FROM webhook_tenant_outbox
     UNION ALL SELECT FROM webhook_deliveries WHERE current_state IN ('LEASED', 'ATTEMPTED')"""
 
 
