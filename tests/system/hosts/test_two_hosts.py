@@ -151,13 +151,25 @@ def count_windows(starts: list[float]) -> list[int]:
     ]
 
 
+def wait_for_a_turn_under_the_limit(two, name):
+    """A worker keeps its slots while a backlog lasts, so the other may need a new one."""
+    before = two.senders("open.x").get(name, 0)
+
+    def has_sent():
+        if two.is_done():
+            publish(two.db, "open.x", 20)
+        return two.senders("open.x").get(name, 0) > before
+
+    eventually(has_sent)
+    eventually(two.is_done)
+
+
 def test_limits_hold_across_hosts_and_a_partitioned_worker_is_fenced_out(
     two: TwoHosts, capsys: pytest.CaptureFixture[str]
 ) -> None:
     publish(two.db, "open.x", 200)
     publish(two.db, "rate.x", RATE + int(RATE * (WINDOW + 1)))
     eventually(two.is_done)
-    assert two.senders("open.x").keys() == set(NAMES)
     assert two.senders("rate.x").keys() == set(NAMES)
     # The opening burst is judged by its leases: on cold connections it arrives later than the rest.
     leased = two.rows(
@@ -169,6 +181,9 @@ def test_limits_hold_across_hosts_and_a_partitioned_worker_is_fenced_out(
     maximum = max(windows + count_windows([at for (at,) in leased]))
     assert maximum <= RATE * WINDOW + RATE / 2 + 1, "half a second's worth may be saved up"
     assert min(windows) >= 0.9 * RATE * WINDOW
+
+    for name in NAMES:
+        wait_for_a_turn_under_the_limit(two, name)
 
     publish(two.db, "held.x", 3 * FIRST_SHARE)
     eventually(lambda: two.senders("held.x") == dict.fromkeys(NAMES, FIRST_SHARE))
@@ -187,15 +202,7 @@ def test_limits_hold_across_hosts_and_a_partitioned_worker_is_fenced_out(
     two.to_database["a"].restore()
     fenced = "SELECT delivery_id FROM webhook_fenced_writes WHERE worker_id LIKE 'a-%%' ORDER BY 1"
     eventually(lambda: two.rows(fenced) == taken_over, within=60)
-    before = two.senders("open.x")["a"]
-
-    def works_again() -> bool:
-        if two.is_done():
-            publish(two.db, "open.x", 40)
-        return two.senders("open.x")["a"] > before
-
-    eventually(works_again)
-    eventually(two.is_done)
+    wait_for_a_turn_under_the_limit(two, "a")
     assert max(got.crowd for got in two.seen("/open")) == MOST_OPEN
     assert all(worker.is_running for worker in two.workers.values())
     assert len(two.seen("/held")) == 4 * FIRST_SHARE, "only reclaimed deliveries come twice"
