@@ -21,6 +21,7 @@ OTHERS = {
     "dashboard/security.py": "gives up on a client that keeps silent",
     "dashboard/server/fast_path.py": "answers its clients",
     "dashboard/views/live.py": "notices that a client has left",
+    "fencepost/bench/bulk.py": "exports from the dashboard that it started",
     "fencepost/bench/caller.py": "calls the dashboard that it started",
     "fencepost/bench/delay.py": "forwards to the benchmark's database",
     "fencepost/bench/hosts.py": "is many receivers",
