@@ -101,7 +101,12 @@ def _order_statements() -> Iterator[str]:
     }
     for name in TopologicalSorter(needs).static_order():
         yield from definitions[name]
-    yield from others
+    # On a table without statistics, plans often tie, and the planner then takes the newest index.
+    yield from sorted(others, key=_is_partial_index)
+
+
+def _is_partial_index(statement: str) -> bool:
+    return statement.startswith("CREATE INDEX ") and " WHERE " in statement
 
 
 def _name_defined_by(statement: str) -> str | None:
