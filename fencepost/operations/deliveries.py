@@ -17,10 +17,7 @@ from fencepost.events import check_tenant_id
 from fencepost.models import Delivery, Event
 from fencepost.operations.context import OperationContext
 from fencepost.store.history import deliveries, events
-from fencepost.store.history.events import (
-    hash_ref,
-    read_refs_by_event,
-)
+from fencepost.store.history.events import hash_ref, read_refs_by_event
 from fencepost.store.history.row_timelines import read_trail_starts
 from fencepost.text import check_single_line_text
 
@@ -115,7 +112,11 @@ def read_event_references(ctx: OperationContext, rows: Sequence[Delivery]) -> li
     refs: Mapping[UUID, Mapping[str, str]] = {}
     with suppress(SettingsError):
         refs = read_refs_by_event(ctx.conn, keyring=ctx.keyring, event_ids=ids)
-    values = {id_: tuple(value for _, value in sorted(each.items())) for id_, each in refs.items()}
+    values = {
+        id_: events.RefsAndIdempotencyKey.from_refs_and_key(each, None).refs
+        for id_, each in refs.items()
+        if each
+    }
     return [values.get(row.event_id, ()) for row in rows]
 
 
