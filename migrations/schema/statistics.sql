@@ -210,7 +210,7 @@ CREATE FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], stat
     SET search_path TO @schema@, pg_temp
     SET enable_seqscan TO 'off'
     SET enable_sort TO 'on'
-    SET enable_nestloop TO 'on'
+    SET enable_nestloop TO 'off'
     SET jit TO 'off'
     AS $$
 BEGIN

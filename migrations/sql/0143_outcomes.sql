@@ -63,9 +63,10 @@ USING unnest(changes) n
 $$;
 
 -- The lock keeps a tenant's removal and this apart, so the next statement sees every removal whose erasure has run.
+-- The planner expects one row of each step, and would join a backlog's minutes in a loop. Lateral lookups still loop.
 CREATE FUNCTION webhook_count_outcomes(delivery_ids uuid[], seqs integer[], states text[]) RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
-SET enable_seqscan = off SET enable_sort = on SET enable_nestloop = on SET jit = off AS $$
+SET enable_seqscan = off SET enable_sort = on SET enable_nestloop = off SET jit = off AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock(hashtextextended('webhook_outcomes', 0));
     PERFORM webhook_add_outcomes(ARRAY(

@@ -24,6 +24,7 @@ from fencepost.worker.jobs.upkeep import STATISTICS_ROLLUP_RUN_INTERVAL, Statist
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
+from support.postgres import Explained
 from support.receiver import Receiver
 from support.stats import steps_of
 from support.transitions import deliver
@@ -121,6 +122,19 @@ def test_a_run_reads_only_its_subscriptions_rows_on_stale_statistics(db):
             rollups.roll_up_new_trail_rows(db)
             ((after,),) = db.execute(read)
     assert after - before < 8 * len(subs)
+
+
+@pytest.mark.slow
+def test_a_backlog_of_many_minutes_is_counted_without_comparing_each_with_all(db):
+    sub, minutes = make_subscription(db), 40
+    for minute in range(minutes):
+        pass_time(db, 60 * minute)
+        make_deliveries(db, sub)
+    explained = Explained(db, [sub])
+    db.execute("SET auto_explain.log_nested_statements = on")
+    with db.transaction():
+        rollups.roll_up_new_trail_rows(db)
+    assert sum(node.get("Rows Removed by Join Filter", 0) for node in explained.nodes()) < minutes
 
 
 def test_finished_days_get_daily_sums(db: Connection[Any], make_step: MakeStep) -> None:
