@@ -159,11 +159,16 @@ def test_delivery_continues_after_pg_upgrade_from_15_to_18(guest, start_server, 
 
 
 @pytest.mark.parametrize(
-    ("release", "copies", "says"),
-    [("0.5.0", 2, "rows may be doubled"), ("0.6.0", 1, "restored over a newer schema")],
+    ("release", "dropped_views", "copies", "says"),
+    [
+        ("0.5.0", [], 2, "rows may be doubled"),
+        ("0.6.0", [], 2, "rows may be doubled"),
+        # These views are not in the dump, and keep pg_restore from dropping the table of events.
+        ("0.6.0", ["retracted", "unproven"], 1, "restored over a newer schema"),
+    ],
 )
 def test_an_old_dump_over_an_upgraded_database_is_named_and_not_migrated(
-    guest, empty_url, tmp_path, release, copies, says
+    guest, empty_url, tmp_path, release, dropped_views, copies, says
 ):
     Dump(release).restore(empty_url)
     keys = Dump(release).record["settings"]
@@ -171,6 +176,8 @@ def test_an_old_dump_over_an_upgraded_database_is_named_and_not_migrated(
     (events,) = run(admin, "SELECT count(*) FROM webhook_events")
     tool("pg_dump", "-Fc", "-f", tmp_path / "dump", admin)
     guest.command(empty_url, "migrate", **keys)
+    for view in dropped_views:
+        run(admin, f"DROP VIEW webhook_{view}_events CASCADE")
     restore = [packaged_bin_dir() / "pg_restore", "--clean", "-d", admin, tmp_path / "dump"]
     subprocess.run(restore, capture_output=True, check=False)
     assert run(admin, "SELECT count(*) FROM webhook_events") == [events * copies]
