@@ -38,7 +38,7 @@ from fencepost.store.history.audit import (
     validate_action_reason,
 )
 from fencepost.store.lists import fetch_page
-from fencepost.store.queries import load_named_statements
+from fencepost.store.queries import fetch_all_with_raw_cursor, load_named_statements
 from fencepost.store.rows import as_dict, fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.sending import replay_changes
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
@@ -500,11 +500,12 @@ def _fetch_subscription(
     conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> Subscription | None:
     try:
-        return fetch_one(conn, _subscription_from_row, query, params)
+        rows = fetch_all_with_raw_cursor(conn, query, params, kwargs_row(_subscription_from_row))
     except CheckViolation as error:
         if error.diag.constraint_name in _CONSTRAINTS_RAISED_AS_CONFLICT:
             raise ConflictError(error.diag.message_primary) from None
         raise
+    return rows[0] if rows else None
 
 
 def _require_subscription(
