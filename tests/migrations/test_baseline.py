@@ -18,6 +18,7 @@ from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
 from fencepost.store.installation import baseline, objects, old_revisions, without_roles
 from fencepost.store.installation.migration import migrate
+from fencepost.store.rows import fetch_column
 from fencepost.store.schema_version import head_revision
 from support.host_app import as_login, run, tool
 from support.programs import PREVIOUS
@@ -71,6 +72,15 @@ def test_the_previous_releases_rows_meet_the_constraints_of_a_new_database(resto
 def test_the_next_release_will_find_todays_objects_in_the_revisions(of_functions):
     found = old_revisions.list_names(head_revision(), of_functions=of_functions)
     assert baseline.list_names(of_functions=of_functions) - found <= {objects.ALEMBIC_VERSION_TABLE}
+
+
+def test_partial_indexes_are_the_newest_so_that_they_win_before_there_are_statistics(conn):
+    query = (
+        "SELECT indpred IS NOT NULL FROM pg_index"
+        " WHERE indrelid = 'webhook_deliveries'::regclass ORDER BY indexrelid"
+    )
+    are_partial = fetch_column(conn, query)
+    assert are_partial == sorted(are_partial)
 
 
 def test_an_interrupted_installation_leaves_no_object_and_can_be_repeated(empty_url):

@@ -176,28 +176,35 @@ def test_a_transaction_that_began_before_the_upgrade_can_publish(restored):
         assert fetch_column(conn, "SELECT id FROM webhook_published")[-4:] == ids
 
 
-def test_a_transaction_that_the_last_step_waits_for_can_publish_again(restored, monkeypatch):
+@pytest.mark.parametrize(
+    ("first", "then"),
+    [
+        (PUBLISH % ("'first'", "NULL"), PUBLISH % ("'second'", "'acme'")),
+        ("SELECT FROM webhook_refused_rows", "SELECT FROM webhook_subscriptions, webhook_workers"),
+        ("SELECT FROM webhook_outboxes", "SELECT FROM webhook_refused_rows, webhook_events"),
+    ],
+    ids=["publisher", "claim", "fan-out"],
+)
+def test_a_transaction_that_the_last_step_waits_for_can_go_on(restored, monkeypatch, first, then):
     url = restored(PREVIOUS)
     wait = transactions.wait_for_open_transactions
     waits_for_us = (
         "SELECT bool_or(%s = ANY (pg_blocking_pids(pid))) FROM pg_locks WHERE NOT granted"
     )
 
-    def wait_and_let_a_publisher_begin(*arguments):
+    def wait_and_let_it_begin(*arguments):
         wait(*arguments)
         application.execute("BEGIN; SET LOCAL lock_timeout = '500ms'")
-        application.execute(PUBLISH, ("first", None))
+        application.execute(first)
 
     with connect(url) as conn, connect(url) as application, ThreadPoolExecutor() as pool:
         with application.transaction():
             stop_before_the_last_step(url, conn)
         monkeypatch.setattr(ddl, "_LOCK_TIMEOUTS_OF_ATTEMPTS", ("30s",))
-        monkeypatch.setattr(
-            transactions, "wait_for_open_transactions", wait_and_let_a_publisher_begin
-        )
+        monkeypatch.setattr(transactions, "wait_for_open_transactions", wait_and_let_it_begin)
         upgrade = pool.submit(migrate, url)
         eventually(lambda: fetch_value(conn, waits_for_us, (application.info.backend_pid,)))
-        application.execute(PUBLISH, ("second", "acme"))
+        application.execute(then)
         application.execute("COMMIT")
         assert upgrade.result() == head_revision()
 
