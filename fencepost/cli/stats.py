@@ -92,7 +92,8 @@ def stats_command(
 def _describe_backlog(backlog: BacklogCounts) -> str | None:
     counts = {
         "awaiting fan-out": backlog.in_outbox,
-        "queued": backlog.waiting,
+        "queued": backlog.queued,
+        "paused": backlog.paused,
         "in flight": backlog.in_flight,
         "waiting to retry": backlog.sleeping,
         "waiting for the endpoint": backlog.down,

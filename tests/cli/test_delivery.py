@@ -171,6 +171,13 @@ def test_stats_counts_the_deliveries_in_a_time_window(
     assert "--tenant" in fencepost.run("stats", "--tenant", "", status=2).stderr
 
 
+def test_stats_calls_no_paused_delivery_queued(fencepost, records):
+    records.deliveries(records.subscription("shop").id, 2)
+    records.deliveries(records.subscription("crm").id, 3)
+    fencepost.run("subscription", "pause", "crm")
+    assert "2 queued, 3 paused" in fencepost.run("stats").stdout
+
+
 def test_event_erase_needs_confirmation(fencepost: Commands, records: Records) -> None:
     (delivery,) = records.deliveries(records.subscription().id)
     event = fencepost.json("delivery", "show", delivery)["event_id"]
