@@ -184,7 +184,7 @@ class Site:
 
 
 @pytest.fixture
-def site(db_url, superuser_url, settings, endpoint_keyring, clock, monkeypatch, request):
+def site(db_url, superuser_url, settings, endpoint_keyring, clock, monkeypatch):
     monkeypatch.setattr("fencepost.worker.sending.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     with (
         psycopg.connect(superuser_url, autocommit=True) as conn,
@@ -192,7 +192,7 @@ def site(db_url, superuser_url, settings, endpoint_keyring, clock, monkeypatch, 
     ):
         conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
         sub, _ = subscribe(conn, endpoint_keyring, "http://127.0.0.1/", tenant="acme")
-        chosen = settings(db_url, **getattr(request, "param", {}))
+        chosen = settings(db_url)
         yield Site(
             conn,
             lambda on_request: SteppedWorker(
@@ -223,9 +223,9 @@ def test_a_delivery_under_a_limit_takes_two_statements_and_wakes_no_claim(site, 
     assert site.worker.in_flight.slots_used == 0
 
 
-@pytest.mark.parametrize("site", [{"concurrency": 1}], indirect=True)
 def test_a_worker_that_is_short_of_slots_leaves_them_to_claims(site):
     site.start(2)
+    site.worker.in_flight.concurrency = 1
     site.answer()
     assert site.sent == site.events[:1]
 
