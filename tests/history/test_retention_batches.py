@@ -189,6 +189,19 @@ def test_locked_position_or_table_marks_no_event_as_refused(db, other):
     assert not read_refused_row_groups(db)
 
 
+def test_no_event_is_blamed_if_another_worker_has_moved_on_meanwhile(db, monkeypatch):
+    ids = make_events(db, 3)
+
+    def fail_after_another_worker(*_):
+        db.execute("UPDATE webhook_retention SET last_id = %s", (ids[1],))
+        raise psycopg.errors.QueryCanceled
+
+    monkeypatch.setattr(retention, "_expire_events", fail_after_another_worker)
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        retention.delete_expired_events(db, keep=KEEP, size=1)
+    assert not read_refused_row_groups(db)
+
+
 def test_workers_delete_different_ranges_at_once_and_take_over_that_of_a_killed_one(
     db, other, superuser_url
 ):

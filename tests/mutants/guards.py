@@ -40,6 +40,7 @@ _TESTS_BY_SQL_FILE: Final = {
     "successors.sql": ("tests/worker/sending/leases/test_successors.py",),
     "subscriptions.sql": (
         "tests/subscriptions/test_subscriptions.py",
+        "tests/worker/sending/test_gone.py",
         "tests/dashboard/views/test_off.py",
         "tests/health/test_pausing.py",
         "tests/worker/sending/leases/test_settlements.py",
