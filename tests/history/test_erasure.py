@@ -89,13 +89,16 @@ def test_event_cannot_be_erased_before_fan_out(db: Connection[Any]) -> None:
     assert count(db, "tenant_outbox") == 1
 
 
-def test_erasure_does_not_wait_for_a_fan_out_whose_deliveries_it_would_not_see(db, superuser_url):
-    (event,) = publish(db, "a.b")
-    db.execute("SET lock_timeout = '100ms'")
-    with psycopg.connect(superuser_url) as worker:
+def test_erasure_does_not_wait_for_a_fan_out_whose_deliveries_it_would_not_see(superuser_url):
+    with (
+        psycopg.connect(superuser_url, autocommit=True) as db,
+        psycopg.connect(superuser_url) as worker,
+    ):
+        (event,) = publish(db, "a.b")
+        db.execute("SET lock_timeout = '100ms'")
         worker.execute("SELECT FROM webhook_events FOR UPDATE")
         fan_out(worker)
-        with pytest.raises(ConflictError, match="not been fanned out"):
+        with pytest.raises(ConflictError, match="not been fanned out"), db.transaction():
             erase(db, event)
 
 

@@ -203,6 +203,15 @@ def test_event_type_constraints_accept_valid_combinations(superuser, statement):
     assert superuser.execute(statement).rowcount == 1
 
 
+def test_a_customers_token_with_a_tenant_is_accepted(superuser):
+    superuser.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
+    added = superuser.execute(
+        "INSERT INTO webhook_api_tokens (id, name, credential_hash, role, tenant)"
+        " VALUES (gen_random_uuid(), 'n', '', 'customer', 'acme')"
+    )
+    assert added.rowcount == 1
+
+
 def test_every_check_constraint_has_a_test_case(superuser: Connection[Any]) -> None:
     rows = superuser.execute(
         "SELECT DISTINCT conname FROM pg_constraint"

@@ -7,6 +7,10 @@ from support.factories import make_subscription
 
 TURN_OFF = "state = 'off', paused_reason = 'x'"
 UNSENT = {"unsent": True}
+CHANGES_OF_REMOVED_AT = pytest.mark.parametrize(
+    ("before", "after", "erases"),
+    [("NULL", "now()", True), ("NULL", "NULL", False), ("now()", "now()", False)],
+)
 
 
 def change_subscription(db, assignments, returning):
@@ -45,10 +49,7 @@ def test_only_starting_an_operators_discard_of_unsent_events_locks_the_fan_out(
     assert bool(held.rowcount) == locks
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "erases"),
-    [("NULL", "now()", True), ("NULL", "NULL", False), ("now()", "now()", False)],
-)
+@CHANGES_OF_REMOVED_AT
 def test_only_the_removal_of_a_tenant_searches_the_mail_for_its_name(db, before, after, erases):
     db.execute(f"INSERT INTO webhook_tenants (id, removed_at) VALUES ('17', {before})")
     db.execute(
@@ -57,3 +58,15 @@ def test_only_the_removal_of_a_tenant_searches_the_mail_for_its_name(db, before,
     )
     db.execute(f"UPDATE webhook_tenants SET removed_at = {after}")
     assert db.execute("SELECT FROM webhook_mail").rowcount == (0 if erases else 1)
+
+
+@CHANGES_OF_REMOVED_AT
+def test_only_the_removal_of_a_tenant_erases_its_metadata_and_counts(db, before, after, erases):
+    db.execute(f"INSERT INTO webhook_tenants (id, removed_at) VALUES ('17', {before})")
+    update = f"EXPLAIN (ANALYZE, FORMAT JSON) UPDATE webhook_tenants SET removed_at = {after}"
+    with db.transaction():
+        db.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        (plan,) = db.execute(update).fetchone()[0]
+    fired = {trigger["Trigger Name"] for trigger in plan["Triggers"]}
+    assert ("webhook_tenants_metadata" in fired) == erases
+    assert ("webhook_tenants_outcomes" in fired) == erases
