@@ -106,6 +106,15 @@ class Story(RuleBasedStateMachine):
     def act(self, act: acts.Act, which: int) -> None:
         self._note("act", f" {act.__name__}", happened=acts.do(self.simulation, act, which))
 
+    @rule(which=st.integers(0, 5), is_steered=st.booleans())
+    def begin_replay(self, which: int, *, is_steered: bool) -> None:
+        """Only deliveries that were handed over, and are not claimed yet, can be withdrawn."""
+        self.act(acts.replay_many, which)
+        self.simulation.feed_replays()
+        if is_steered:
+            self.act(acts.steer_replay, which)
+            self.simulation.feed_replays()
+
     @invariant()
     def holds(self) -> None:
         self.simulation.check()
