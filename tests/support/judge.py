@@ -73,9 +73,12 @@ class Incident:
     def is_over_at(self, at):
         return bool(self.recovered_at) and at > self.recovered_at + RELAPSE_WITHIN
 
+    def was_queued_later(self, owed):
+        return self.is_over_at(owed.queued_at or owed.since)
+
     def is_apart(self, owed):
         """Whether it is from after the incident, or failed before it and has not ended in it."""
-        if self.is_over_at(owed.since) or (owed.died_at and owed.died_at < self.began_at):
+        if self.was_queued_later(owed) or (owed.died_at and owed.died_at < self.began_at):
             return True
         had_failed = any(at < self.began_at for at in owed.failures) and owed.since < self.first
         ends = [*owed.earlier_ends, *([("dead", owed.died_at)] if owed.died_at else [])]
@@ -270,9 +273,7 @@ class Judge:
         apart = self._count_apart(endpoint, incident)
         self._check_count_stays(endpoint, incident, account)
         # Whether the account has a later event that arrived depends on how it was sent.
-        arrived_later = sum(
-            incident.is_over_at(each.since) for each in ledger.at(endpoint, "arrived")
-        )
+        arrived_later = sum(map(incident.was_queued_later, ledger.at(endpoint, "arrived")))
         for name, url, count in _TILE.findall(page):
             most = account[name] - apart[name]
             may_be_apart = account.get("erased", 0) if name in {"touched", "erased"} else 0
@@ -289,13 +290,18 @@ class Judge:
                 self._check_rows(endpoint, incident, name, html.unescape(url), int(count), person)
 
     def _check_count_stays(self, endpoint, incident, account):
-        """Only retention and a removal take events from an incident."""
+        """Only retention and a removal take events from an incident.
+
+        What passes the endpoint by later is counted only until it has a delivery.
+        """
+        passed_by = self._ledger.at(endpoint, "passed_by")
+        later = 0 if incident.settled_at else sum(map(incident.was_queued_later, passed_by))
         is_aged = self._ledger.now - incident.began_at >= RETENTION
         details = f"{self._affected[incident.id]} before {account}"
         is_kept = account["affected"] >= self._affected[incident.id]
         is_excused = is_aged or endpoint.removed_at
         require(is_kept or is_excused, "a counted event stays in its incident", details)
-        self._affected[incident.id] = account["affected"]
+        self._affected[incident.id] = account["affected"] - later
 
     def _count_apart(self, endpoint, incident):
         """Count by place what the API's account includes, and the page names apart."""

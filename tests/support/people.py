@@ -840,7 +840,8 @@ class _Press:
 
 
 def _own(entries, incident):
-    return [owed for owed in entries if not incident.is_apart(owed)]
+    """What passed an endpoint by needs no tick, whenever that was."""
+    return [owed for owed in entries if owed.state == "passed_by" or not incident.is_apart(owed)]
 
 
 def _form_for(page, path):
